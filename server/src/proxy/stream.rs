@@ -52,6 +52,17 @@ pub(super) struct Stream {
 }
 
 impl Stream {
+    fn new() -> Self {
+        Self {
+            outbox: Outbox::new(OUTBOX_BYTES),
+            watchers: RefCell::default(),
+            held: RefCell::default(),
+            owed: RefCell::default(),
+            failed: RefCell::default(),
+            asking: Cell::new(false),
+        }
+    }
+
     /// False: there is no room, or something waits for room.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
         self.owed.borrow().is_empty() && self.outbox.push(Frame { watch_id, body })
@@ -82,15 +93,22 @@ impl Stream {
     /// The client has read everything: what waited goes on.
     fn go_on(&self, feeds: &Rc<Feeds>) {
         self.outbox.release();
-        while let Some(frame) = self.owed.borrow_mut().pop_front() {
-            if !self.outbox.push(frame.clone()) {
-                self.owed.borrow_mut().push_front(frame);
-                return;
-            }
+        if self.pay() {
+            self.held
+                .take()
+                .into_iter()
+                .filter(|watcher| !watcher.gone.get())
+                .for_each(|watcher| feeds.follow(watcher));
         }
-        for watcher in self.held.take().into_iter().filter(|watcher| !watcher.gone.get()) {
-            feeds.follow(watcher);
+    }
+
+    /// Whether there was room for all answers that are owed.
+    fn pay(&self) -> bool {
+        let mut owed = self.owed.borrow_mut();
+        while owed.front().is_some_and(|frame| self.outbox.push(frame.clone())) {
+            owed.pop_front();
         }
+        owed.is_empty()
     }
 
     /// Tells the client up to which revision all its watchers were told everything.
@@ -140,14 +158,7 @@ pub(super) struct Watching {
 
 impl Watching {
     pub(super) fn new(feeds: Rc<Feeds>, namespace: Namespace, who: Who, body: Incoming) -> Self {
-        let stream = Rc::new(Stream {
-            outbox: Outbox::new(OUTBOX_BYTES),
-            watchers: RefCell::default(),
-            held: RefCell::default(),
-            owed: RefCell::default(),
-            failed: RefCell::default(),
-            asking: Cell::new(false),
-        });
+        let stream = Rc::new(Stream::new());
         let messages = Messages::new(body, MOST_BYTES, None, true);
         Self { feeds, namespace, stream, who, messages, frames: Vec::new(), next_id: 0, listening: true, over: false }
     }
@@ -277,5 +288,26 @@ impl Drop for Watching {
     fn drop(&mut self) {
         self.stream.held.take();
         self.stream.watchers.take().values().for_each(|watcher| self.feeds.end(watcher));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn more_answers_are_owed_than_an_outbox_holds() {
+        let (stream, mut told) = (Stream::new(), Vec::new());
+        let answer = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
+        (0..12).for_each(|id| stream.say(id, &answer));
+        let paid = [(); 12].map(|()| {
+            let _ = stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut told);
+            stream.outbox.release();
+            stream.pay()
+        });
+        assert!(!paid[0] && paid[11]);
+        assert!(told.iter().map(|frame| frame.watch_id).eq(0..12));
     }
 }
