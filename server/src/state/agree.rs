@@ -53,10 +53,12 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
     Reply::Done
 }
 
-/// What was agreed upon is never taken back: entries of that level may be in the log.
+/// What was agreed upon is never taken back: entries of that level may be in the log. So the leader's word is not enough:
+/// since it looked, a voter may have gone back to an earlier program, or a learner with one may have got a vote.
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
-    if r.level > agreed.level {
+    let is_able = |id| version::member(work.read(), id).is_some_and(|able| able.level >= r.level);
+    if r.level > agreed.level && members::all(work.read()).iter().all(|member| member.learner || is_able(member.id)) {
         version::put_cluster(work.batch(), &version::Agreed { level: r.level, ..agreed });
     }
     Reply::Done

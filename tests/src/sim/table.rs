@@ -48,11 +48,19 @@ pub struct Table {
     pub removed: BTreeSet<MemberId>,
     pub config: Config,
     pub agreed: Agreed,
+    /// The level that each member said last that it has.
+    levels: BTreeMap<MemberId, u32>,
 }
 
 impl Default for Table {
     fn default() -> Self {
-        Self { members: BTreeMap::new(), removed: BTreeSet::new(), config: Config::default(), agreed: Agreed::FIRST }
+        Self {
+            members: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            config: Config::default(),
+            agreed: Agreed::FIRST,
+            levels: BTreeMap::new(),
+        }
     }
 }
 
@@ -81,7 +89,10 @@ impl Table {
                 (member.name, member.client_urls) = (r.name.clone(), r.client_urls.clone());
                 Ok(Reply::Done)
             }
-            Kind::MemberVersion(r) if self.members.contains_key(&MemberId(r.member)) => Ok(Reply::Done),
+            Kind::MemberVersion(r) if self.members.contains_key(&MemberId(r.member)) => {
+                self.levels.insert(MemberId(r.member), r.level);
+                Ok(Reply::Done)
+            }
             Kind::MemberVersion(_) => Err(Error::MemberNotFound),
             Kind::MemberUpdate(r) => {
                 let id = self.find(r.id)?.id;
@@ -252,7 +263,12 @@ impl Table {
         let version = |major, minor| Version { major, minor, patch: 0 };
         match kind {
             Kind::ClusterVersion(r) if own_term => self.agreed.cluster = Some(version(r.major, r.minor)),
-            Kind::AgreedLevel(r) if own_term => self.agreed.level = self.agreed.level.max(r.level),
+            Kind::AgreedLevel(r) if own_term => {
+                let mut voters = self.members.values().filter(|member| !member.learner);
+                if voters.all(|voter| self.levels.get(&voter.id) >= Some(&r.level)) {
+                    self.agreed.level = self.agreed.level.max(r.level);
+                }
+            }
             Kind::Downgrade(r) if r.enabled => {
                 let cluster = self.agreed.cluster.ok_or(Error::ClusterVersionUnavailable)?;
                 if (cluster.major, cluster.minor) != (r.major, r.minor + 1) {
