@@ -6,8 +6,8 @@
 #   scripts/setup.sh oracle   Go, for the real etcd that tests compare with
 #   scripts/setup.sh deny     cargo-deny
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
-#   scripts/setup.sh chaos    ip and iptables, for members in networks of their own (only root can use them)
-#   scripts/setup.sh power    mkfs.ext4 and mkfs.xfs, for members on disks of their own (only root can use them)
+#   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
+#   scripts/setup.sh power    mkfs.ext4, mkfs.xfs and user-mode Linux, for disks and kernels that lose power (only root can use them)
 #   scripts/setup.sh lab      containerd and what a node of Kubernetes needs besides (only root can use them)
 #   scripts/setup.sh helm     helm, for the charts
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
@@ -145,6 +145,8 @@ setup_chaos() {
   [ "$(id -u)" = 0 ] && has apt-get || return 0
   has ip || apt_install "ip" iproute2
   has iptables || apt_install "iptables" iptables
+  has strace || apt_install strace strace
+  compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || apt_install libfaketime libfaketime
 }
 
 setup_power() {
@@ -152,6 +154,8 @@ setup_power() {
   [ "$(id -u)" = 0 ] && has apt-get || return 0
   has mkfs.ext4 || apt_install "mkfs.ext4" e2fsprogs
   has mkfs.xfs || apt_install "mkfs.xfs" xfsprogs
+  # Not every distribution and processor has it.
+  has linux.uml || apt_install "user-mode Linux" user-mode-linux iproute2 || true
 }
 
 setup_lab() {

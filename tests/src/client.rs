@@ -37,11 +37,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to `http://host:port`.
+    /// Connects to `http://host:port`, or to `https://address:port` without asking who is there.
     ///
     /// # Errors
     /// If nobody answers there.
     pub async fn connect(url: &str) -> Result<Self> {
+        if let Some(address) = url.strip_prefix("https://") {
+            return Ok(Self::over(crate::pki::connect(address.parse()?, None).await?));
+        }
         let endpoint = Channel::from_shared(url.to_owned())?.tcp_nodelay(true);
         let endpoint = endpoint.initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
         Ok(Self::over(endpoint.connect().await.with_context(|| format!("connecting to {url}"))?))

@@ -7,6 +7,7 @@ use conclave_proto::etcdserverpb as pb;
 
 use crate::{
     client::{Client, PATIENCE},
+    pki::{Authority, Issued},
     process::{Kind, Options, Role, Server, free_ports},
     proxy::Proxy,
 };
@@ -41,7 +42,7 @@ pub struct Place {
 #[derive(Debug)]
 pub struct Cluster {
     pub members: Vec<Member>,
-    kind: Kind,
+    pub kind: Kind,
     flags: Vec<String>,
     initial: String,
     _folder: Option<tempfile::TempDir>,
@@ -56,6 +57,12 @@ pub struct Member {
     /// Where others reach it: its proxy, or itself.
     pub advertise: SocketAddr,
     pub proxy: Proxy,
+    /// Of both its URLs.
+    pub scheme: &'static str,
+    /// Its own, which count before the cluster's.
+    pub flags: Vec<String>,
+    /// Another executable than that of its kind.
+    pub program: Option<PathBuf>,
     /// A program that runs it, if any.
     pub under: Vec<String>,
     /// Where its log is kept, if it is.
@@ -67,7 +74,7 @@ pub struct Member {
 impl Member {
     #[must_use]
     pub fn url(&self) -> String {
-        format!("http://{}", self.client)
+        format!("{}://{}", self.scheme, self.client)
     }
 }
 
@@ -106,7 +113,21 @@ impl Cluster {
             let name = format!("m{}", n + 1);
             let log = layout.folder.as_ref().map(|folder| folder.join(format!("{name}.log")));
             let data_dir = folder.join(&name);
-            Ok(Member { name, client, peer, data_dir, advertise, proxy, under, log, server: None })
+            let (scheme, flags, program) = ("http", Vec::new(), None);
+            Ok(Member {
+                name,
+                client,
+                peer,
+                data_dir,
+                advertise,
+                proxy,
+                scheme,
+                flags,
+                program,
+                under,
+                log,
+                server: None,
+            })
         };
         let members = (0..layout.size).map(member).collect::<Result<Vec<_>>>()?;
         let entry = |member: &Member| format!("{}=http://{}", member.name, member.advertise);
@@ -148,14 +169,32 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// All ports have TLS, and members want to see each other's certificates. To be called before the first start.
+    pub fn secure(&mut self, authority: &Authority, shown: &Issued) {
+        for side in ["", "peer-"] {
+            self.flags.push(format!("--{side}cert-file={}", shown.certificate.display()));
+            self.flags.push(format!("--{side}key-file={}", shown.key.display()));
+        }
+        self.flags.push("--peer-client-cert-auth".to_owned());
+        self.flags.push(format!("--peer-trusted-ca-file={}", authority.file.display()));
+        self.initial = self.initial.replace("http://", "https://");
+        self.members.iter_mut().for_each(|member| member.scheme = "https");
+    }
+
     fn role(&self, member: &Member) -> Role {
-        Role { name: member.name.clone(), initial: self.initial.clone(), advertise: member.advertise }
+        Role {
+            name: member.name.clone(),
+            initial: self.initial.clone(),
+            advertise: member.advertise,
+            scheme: member.scheme,
+        }
     }
 
     fn options(&self, n: usize) -> Options {
         let member = &self.members[n];
         Options {
-            flags: self.flags.clone(),
+            flags: [self.flags.clone(), member.flags.clone()].concat(),
+            program: member.program.clone(),
             data_dir: Some(member.data_dir.clone()),
             addresses: Some((member.client, member.peer)),
             cluster: Some(self.role(member)),

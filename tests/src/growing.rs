@@ -69,7 +69,7 @@ impl Growing {
     /// One more, which is not started: its start line.
     pub fn plan(&mut self, name: &str, client: SocketAddr, peer: SocketAddr, initial: &str, flags: &[&str]) {
         let data_dir = self.folder.path().join(name);
-        let role = Role { name: name.to_owned(), initial: initial.to_owned(), advertise: peer };
+        let role = Role { name: name.to_owned(), initial: initial.to_owned(), advertise: peer, scheme: "http" };
         let options = Options {
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             data_dir: Some(data_dir.clone()),

@@ -204,8 +204,8 @@ pub fn get(address: SocketAddr, path: &str, shown: Option<&Issued>) -> Result<(S
 ///
 /// # Errors
 /// If the server does not let this client in.
-pub async fn connect(address: SocketAddr, shown: &Issued) -> Result<Channel> {
-    let mut config = showing(Some(shown))?;
+pub async fn connect(address: SocketAddr, shown: Option<&Issued>) -> Result<Channel> {
+    let mut config = showing(shown)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = Connector { address, tls: Arc::new(config).into() };
     // The connector does TLS itself, so the transport underneath is told of none.
@@ -231,6 +231,7 @@ impl Service<Uri> for Connector {
         let (address, tls) = (self.address, self.tls.clone());
         Box::pin(async move {
             let stream = tokio::net::TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
             Ok(TokioIo::new(tls.connect(ServerName::from(address.ip()), stream).await?))
         })
     }

@@ -86,6 +86,8 @@ pub struct Options {
     pub addresses: Option<(SocketAddr, SocketAddr)>,
     /// Its name and the initial cluster, of which it is one; without it the server is alone.
     pub cluster: Option<Role>,
+    /// Another executable than that of its kind.
+    pub program: Option<PathBuf>,
     /// A program that runs the server: its name and arguments, before the server's own.
     pub under: Vec<String>,
     /// All that it logs is appended here.
@@ -100,6 +102,8 @@ pub struct Role {
     pub initial: String,
     /// Where the others reach it, if not where it listens.
     pub advertise: SocketAddr,
+    /// Of its own URLs: `http` or `https`.
+    pub scheme: &'static str,
 }
 
 /// A running server.
@@ -161,7 +165,7 @@ impl Server {
                 (folder.path().join("data"), Some(folder))
             }
         };
-        let program = kind.program()?;
+        let program = options.program.clone().map_or_else(|| kind.program(), Ok)?;
         let mut command = match options.under.split_first() {
             None => Command::new(program),
             Some((under, args)) => {
@@ -227,6 +231,17 @@ impl Server {
         Ok(self.child.try_wait()?)
     }
 
+    /// Waits until it has ended by itself; the last lines that it logged.
+    ///
+    /// # Errors
+    /// If it does not end within the bound for a stop.
+    pub fn last_words(&mut self) -> Result<String> {
+        wait_for_end(&mut self.child, STOP_TIMEOUT).with_context(|| self.log())?;
+        // Who reads the log hangs up at its end.
+        self.ready.iter().for_each(drop);
+        Ok(self.log())
+    }
+
     /// Stops it in its tracks, or lets it go on.
     ///
     /// # Errors
@@ -278,7 +293,7 @@ pub fn run_to_end(mut command: Command) -> Result<Ended> {
     let status = wait_for_end(&mut child, STOP_TIMEOUT);
     let text = |reader: thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
     let (stdout, stderr) = (text(stdout), text(stderr));
-    let status = status.with_context(|| format!("{command:?}\n{stderr}"))?;
+    let status = status.with_context(|| format!("{command:?}\n{stdout}{stderr}"))?;
     Ok(Ended { status, stdout, stderr })
 }
 
@@ -318,7 +333,8 @@ pub fn wait_for_end(child: &mut Child, timeout: Duration) -> Result<ExitStatus> 
 /// The flags that every server here is given: one member of a new cluster on loopback.
 #[must_use]
 pub fn basic_flags(data_dir: &Path, client: SocketAddr, peer: SocketAddr) -> Vec<String> {
-    let alone = Role { name: "default".to_owned(), initial: format!("default=http://{peer}"), advertise: peer };
+    let alone =
+        Role { name: "default".to_owned(), initial: format!("default=http://{peer}"), advertise: peer, scheme: "http" };
     alone.flags(data_dir, client, peer)
 }
 
@@ -326,12 +342,13 @@ impl Role {
     /// The flags of a server with this part.
     #[must_use]
     pub fn flags(&self, data_dir: &Path, client: SocketAddr, peer: SocketAddr) -> Vec<String> {
+        let scheme = self.scheme;
         let mut flags = vec![
             format!("--data-dir={}", data_dir.display()),
-            format!("--listen-client-urls=http://{client}"),
-            format!("--advertise-client-urls=http://{client}"),
-            format!("--listen-peer-urls=http://{peer}"),
-            format!("--initial-advertise-peer-urls=http://{}", self.advertise),
+            format!("--listen-client-urls={scheme}://{client}"),
+            format!("--advertise-client-urls={scheme}://{client}"),
+            format!("--listen-peer-urls={scheme}://{peer}"),
+            format!("--initial-advertise-peer-urls={scheme}://{}", self.advertise),
             format!("--initial-cluster={}", self.initial),
         ];
         // etcd says a word about its default name; a server that is alone keeps it.
@@ -369,7 +386,7 @@ pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
     Ok((free()?, free()?))
 }
 
-/// Reads the log to its end so that the server never blocks on it; tells once when it is ready.
+/// Reads the log to its end so that the server never blocks on it; tells when it is ready.
 fn watch_log(
     stderr: impl std::io::Read + Send + 'static,
     tail: Arc<Mutex<VecDeque<String>>>,
@@ -377,7 +394,6 @@ fn watch_log(
 ) -> mpsc::Receiver<()> {
     let (ready, told) = mpsc::channel();
     thread::spawn(move || {
-        let mut ready = Some(ready);
         for line in BufReader::new(stderr).split(b'\n') {
             let Ok(line) = line else { break };
             let line = String::from_utf8_lossy(&line).into_owned();
@@ -385,9 +401,7 @@ fn watch_log(
                 // A log that cannot be kept is no reason to stop reading it.
                 let _ = writeln!(file, "{line}");
             }
-            if line.contains(READY)
-                && let Some(ready) = ready.take()
-            {
+            if line.contains(READY) {
                 let _ = ready.send(());
             }
             let mut tail = tail.lock().expect("readers of the tail do not panic while they hold it");

@@ -214,7 +214,8 @@ impl Scene {
         let (shown, carol) = (node.papers.of_user("root")?, node.papers.of_user("carol")?);
         let (root, address) = (node.ctl(&shown), node.clients[1]);
         prepare(&root)?;
-        let client = async |shown: &Issued| Ok::<_, anyhow::Error>(Client::over(pki::connect(address, shown).await?));
+        let client =
+            async |shown: &Issued| Ok::<_, anyhow::Error>(Client::over(pki::connect(address, Some(shown)).await?));
         let mut as_root = client(&shown).await?;
         as_root.lease.lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await?;
         let leased = pb::PutRequest { key: "alice/leased".into(), lease: LEASE, ..Default::default() };

@@ -75,7 +75,7 @@ fn with<T>(token: &str, message: T) -> Result<Request<T>> {
 
 /// Gives the member each secret as clients do, well and badly. Returns a token.
 async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
-    let mut client = Client::over(connect(server.client, &papers.good).await?);
+    let mut client = Client::over(connect(server.client, Some(&papers.good)).await?);
     let login = |name: &str, password: &str| pb::AuthenticateRequest { name: name.into(), password: password.into() };
     let root = pb::AuthUserAddRequest { name: "root".into(), password: PASSWORD.into(), ..Default::default() };
     client.auth.user_add(root).await?;

@@ -31,14 +31,16 @@ pub struct Chores {
 }
 
 impl Chores {
+    /// `level`: the highest feature level that its program understands.
     #[must_use]
     pub fn new(
         member: MemberId,
+        level: u32,
         publisher: Publisher,
         compaction: Option<AutoCompaction>,
         downgrade_check_ms: u64,
     ) -> Self {
-        let versions = Versions::new(member, downgrade_check_ms);
+        let versions = Versions::new(member, level, downgrade_check_ms);
         Self { member, publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0 }
     }
 

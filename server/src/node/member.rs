@@ -35,7 +35,7 @@ use crate::{
     auth::Tokens,
     engine::Engine,
     error::Error,
-    state::State,
+    state::{LEVEL, State},
     types::LogIndex,
     watch::{HubOptions, Inbox},
 };
@@ -135,7 +135,7 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
     let shared = Shared::new(parts.identity, published, inbox, keeper, &transport, bounds, parts.tokens);
     let shared = Arc::new(shared);
     let publisher = Publisher::new(parts.identity.member, parts.name, parts.client_urls);
-    let chores = Chores::new(parts.identity.member, publisher, parts.auto_compaction, parts.downgrade_check_ms);
+    let chores = Chores::new(parts.identity.member, LEVEL, publisher, parts.auto_compaction, parts.downgrade_check_ms);
     let (applies, batches) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
     let cut_below = Arc::new(CutBelow::default());
     let (carrier, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()));

@@ -6,7 +6,6 @@ use conclave_proto::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade,
 use crate::{
     engine::View,
     members,
-    state::LEVEL,
     types::MemberId,
     version::{self, Able, Decision, ETCD, Version, decide},
 };
@@ -34,10 +33,10 @@ pub(super) struct Versions {
 
 impl Versions {
     /// `downgrade_check_ms`: how often it is looked whether a downgrade is done; 0 for never.
-    pub(super) fn new(member: MemberId, downgrade_check_ms: u64) -> Self {
+    pub(super) fn new(member: MemberId, level: u32, downgrade_check_ms: u64) -> Self {
         Self {
             member,
-            able: Able { level: LEVEL, serves: ETCD },
+            able: Able { level, serves: ETCD },
             published: false,
             publish_ms: 0,
             decide_ms: 0,

@@ -1,4 +1,4 @@
-//! Real members under kills, pauses and partitions; what their clients saw is judged.
+//! Real members under faults of processes, networks, disks and clocks; what their clients saw is judged.
 //!
 //! As root, with `ip` and `iptables` (`scripts/setup.sh chaos`), members get network namespaces of their own.
 
@@ -11,13 +11,18 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 use conclave_tests::{
     chaos::{
-        Plan, Report,
+        Plan, clocks, disks,
+        faults::Means,
         network::{MOST_MEMBERS, Namespaces, Network, possible},
+        report::Report,
         round,
     },
     ledger::{self, Campaign, Sum},
     process::{Kind, skip},
 };
+
+/// Rounds that a campaign goes on beyond its end while something has not happened yet.
+const SPARE_ROUNDS: usize = 3;
 
 #[derive(Debug, Parser)]
 #[command(about = "Kills, pauses and cuts off members of real clusters, and judges what their clients saw")]
@@ -25,10 +30,10 @@ struct Args {
     /// Ends when so many processes were killed.
     #[arg(long, default_value_t = usize::MAX)]
     kills: usize,
-    /// Ends after so many seconds, with the round's verdict.
+    /// Begins no round after so many seconds.
     #[arg(long, default_value_t = 3_600)]
     seconds: u64,
-    /// Members of a cluster; by default three, and five in every third round.
+    /// Members of a cluster; by default three, and five in two rounds of five.
     #[arg(long)]
     members: Option<usize>,
     /// Of the first round; later ones count on. By default another one each time.
@@ -42,8 +47,11 @@ struct Args {
     proxies: bool,
     /// Whether members keep so little of their logs that who was away gets the whole state: `always`, `never`, or by
     /// default in two rounds of three.
-    #[arg(long, default_value = "mostly")]
+    #[arg(long, default_value = "mostly", value_parser = ["always", "never", "mostly"])]
     short_logs: String,
+    /// A `conclave` of an earlier version: members begin with it, and rolling restarts are upgrades and rollbacks.
+    #[arg(long)]
+    previous: Option<PathBuf>,
     /// A short run, in which not everything has to happen.
     #[arg(long)]
     short: bool,
@@ -61,7 +69,10 @@ fn sum(report: &Report, time: Duration, violations: u64) -> Sum {
         crashes: strokes.kills as u64,
         cuts: strokes.partitions as u64,
         pauses: strokes.pauses as u64,
-        disk_faults: 0,
+        disk_faults: (strokes.slow_disks + strokes.failing_disks + strokes.full_disks + strokes.power_cuts) as u64,
+        clock_faults: strokes.clock_steps as u64,
+        member_changes: strokes.member_changes as u64,
+        transfers: strokes.transfers as u64,
         violations,
     }
 }
@@ -90,40 +101,56 @@ fn main() -> Result<()> {
     runtime.block_on(campaign(&args, kind, &network))
 }
 
+/// Says what is left out.
+fn means(kind: Kind, network: &Network) -> Means {
+    let (namespaces, is_ours) = (matches!(network, Network::Namespaces { .. }), kind == Kind::Conclave);
+    let has = |is_there: bool, otherwise: &str| {
+        if !is_there {
+            skip(otherwise);
+        }
+        is_there
+    };
+    Means {
+        namespaces,
+        shaping: namespaces && has(network.can_shape(), "no NFQUEUE or TEE: packets are not held back or doubled"),
+        // etcd panics where its disk fails, and Go asks no library for the time.
+        disks: namespaces && is_ours && has(disks::possible().is_ok(), "no FUSE or ptrace: disks stay well in chaos"),
+        clocks: namespaces && is_ours && has(clocks::library().is_ok(), "no libfaketime: clocks do not step"),
+        joint: is_ours,
+    }
+}
+
 async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
-    let first = args.seed.unwrap_or(now);
-    let began = Instant::now();
-    let until = began + Duration::from_secs(args.seconds);
-    let mut all = Report::default();
-    while all.strokes.kills < args.kills && Instant::now() < until {
-        let seed = first + all.rounds as u64;
-        let size = args.members.unwrap_or(if all.rounds % 3 == 2 { 5 } else { 3 });
+    let (means, began) = (means(kind, network), Instant::now());
+    let (mut all, mut spare) = (Report::default(), 0..if args.short { 0 } else { SPARE_ROUNDS });
+    for seed in args.seed.unwrap_or(now).. {
+        let is_over = all.strokes.kills >= args.kills || began.elapsed().as_secs() >= args.seconds;
+        if is_over && (all.missing(means).is_empty() || spare.next().is_none()) {
+            break;
+        }
+        // All by the seed, so that a failing one is run again as it was.
+        let size = args.members.unwrap_or(if seed % 5 < 2 { 5 } else { 3 });
+        let short_logs = args.short_logs == "always" || (args.short_logs == "mostly" && seed % 3 != 2);
+        let shims = means.disks && seed % 4 != 3;
         let folder = tempfile::Builder::new().prefix(&format!("conclave-chaos-{seed}-")).tempdir()?;
-        let kills = args.kills - all.strokes.kills;
-        let short_logs = match args.short_logs.as_str() {
-            "always" => true,
-            "never" => false,
-            // By the seed, so that a failing one is run again as it was.
-            _ => seed % 3 != 2,
-        };
-        let plan = Plan { kind, size, seed, short_logs, kills, until, folder: folder.path().to_owned() };
+        let (kills, previous) =
+            (if is_over { usize::MAX } else { args.kills - all.strokes.kills }, args.previous.clone());
+        let plan =
+            Plan { kind, size, seed, means, short_logs, shims, previous, kills, folder: folder.path().to_owned() };
         let judged = round(&plan, network).await;
         if judged.is_err() {
             ledger::note(args.ledger.as_deref(), Campaign::Chaos, &sum(&all, began.elapsed(), 1))?;
-            let kept = folder.keep();
-            judged.with_context(|| {
-                format!("seed {seed}, {size} members; `chaos --seed {seed} --members {size}`; kept: {}", kept.display())
-            })?;
-            unreachable!("it failed");
         }
-        let report = judged.context("it did not fail")?;
-        println!("seed {seed}, {size} members: {report:?}");
-        all.add(report);
+        let again = || format!("again with `make chaos SEED={seed} MEMBERS={size}`; kept: {}", folder.keep().display());
+        let report = judged.with_context(again)?;
+        let (answers, kills) = (report.history.done, report.strokes.kills);
+        println!("{:>5} s  seed {seed}, {size} members: {answers} answers, {kills} kills", began.elapsed().as_secs());
+        all.add(&report);
     }
-    println!("{all:#?}");
+    println!("{all}");
     ledger::note(args.ledger.as_deref(), Campaign::Chaos, &sum(&all, began.elapsed(), 0))?;
-    let missing = all.missing(network);
+    let missing = all.missing(means);
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));
     }

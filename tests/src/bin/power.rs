@@ -14,7 +14,7 @@ use conclave_tests::{
     power::{
         Load, Plan, Report,
         disk::{FileSystem, inside, possible, run_inside},
-        full, round,
+        full, guest, round,
     },
     process::{Kind, skip},
 };
@@ -46,6 +46,9 @@ struct Args {
     /// take nothing more.
     #[arg(long)]
     scenario: Option<String>,
+    /// Instead of rounds: one member in user-mode Linux, whose kernel is killed `--cuts` times.
+    #[arg(long)]
+    guest: bool,
     /// A short run, in which not everything has to happen.
     #[arg(long)]
     short: bool,
@@ -68,7 +71,16 @@ fn sum(report: &Report, time: Duration, violations: u64) -> Sum {
 }
 
 fn main() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if let Some(folder) = guest::inside() {
+        return runtime.block_on(guest::live(&folder));
+    }
     let args = Args::parse();
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
+    let first = args.seed.unwrap_or(now);
+    if args.guest {
+        return kill_guests(&args, first);
+    }
     let Some(folder) = inside() else {
         if let Err(why) = possible() {
             eprintln!("{why:#}");
@@ -79,9 +91,6 @@ fn main() -> Result<()> {
         Kind::Conclave.program()?;
         std::process::exit(run_inside()?.code().unwrap_or(1));
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
-    let first = args.seed.unwrap_or(now);
     if let Some(scenario) = &args.scenario {
         return runtime.block_on(play(scenario, &folder, first));
     }
@@ -119,6 +128,24 @@ fn main() -> Result<()> {
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));
     }
+    Ok(())
+}
+
+fn kill_guests(args: &Args, seed: u64) -> Result<()> {
+    if let Err(why) = guest::possible() {
+        eprintln!("{why:#}");
+        skip("no user-mode Linux: no kernel is killed");
+        return Ok(());
+    }
+    let began = Instant::now();
+    let judged = guest::campaign(args.cuts, seed);
+    let counted = judged.as_ref().copied().unwrap_or_default();
+    ledger::note(args.ledger.as_deref(), Campaign::Power, &sum(&counted, began.elapsed(), judged.is_err().into()))?;
+    let Report { all, flooded, lost, .. } = judged?;
+    println!(
+        "{all} kernels killed, {} lost an unsynced file; all {flooded} acknowledged writes are there",
+        lost.markers
+    );
     Ok(())
 }
 

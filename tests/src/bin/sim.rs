@@ -1,21 +1,30 @@
-//! Runs simulator seeds: `sim --seeds 200`, or one seed with its trace: `sim --seed 17 --trace`.
+//! Runs simulator seeds: `sim --seeds 200`, `sim --minutes 60`, or one seed with its trace: `sim --seed 17 --trace`.
 //!
-//! Every seed is run twice and must give the same trace (`--once`: once, for long campaigns). Exits with 1 if a seed fails
-//! (it is printed, and fails again the same way), or if the campaign did not meet something that it should have met.
+//! Every seed is run twice and must give the same trace. Exits with 1 if a seed fails (it is shrunk and printed, and fails
+//! again the same way), or if the campaign did not meet something that it should have met.
 
 use std::{
-    panic::AssertUnwindSafe,
+    num::NonZero,
+    ops::Range,
+    panic::catch_unwind,
     path::PathBuf,
     process::ExitCode,
+    sync::Mutex,
+    thread,
     time::{Duration, Instant},
 };
 
 use anyhow::Result;
 use clap::Parser;
 use conclave_tests::{
+    bench::cpu,
     ledger::{self, Campaign, Sum},
-    sim::{Counts, World},
+    sim::{BACKGROUND, Case, Counts},
 };
+
+/// The server's.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 struct Options {
@@ -25,27 +34,53 @@ struct Options {
     /// First of the seeds to run.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many seeds to run.
+    /// How many seeds to run, at least.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
+    /// Go on with further seeds until so many minutes have passed.
+    #[arg(long, default_value_t = 0, conflicts_with = "seed")]
+    minutes: u64,
+    /// Seeds that run at the same time; by default one for each processor.
+    #[arg(long)]
+    jobs: Option<NonZero<usize>>,
     /// Simulated seconds of each run before it is healed.
     #[arg(long, default_value_t = 600)]
     seconds: u64,
     /// As many members as that, and not as many as the seed says.
     #[arg(long)]
     members: Option<usize>,
+    /// Of the seed's misfortunes only those with these numbers.
+    #[arg(long, value_delimiter = ',', num_args = 0.., requires = "seed")]
+    only: Option<Vec<u64>>,
+    /// Without these, whatever the seed says.
+    #[arg(long, value_delimiter = ',', value_parser = BACKGROUND)]
+    without: Vec<String>,
     /// Run each seed once only.
     #[arg(long)]
     once: bool,
-    /// Print each event.
-    #[arg(long)]
+    /// Print each event, and a picture of who led, who was cut off and what was lost.
+    #[arg(long, requires = "seed")]
     trace: bool,
-    /// Print what each seed turns on.
-    #[arg(long)]
-    options: bool,
     /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
     #[arg(long)]
     ledger: Option<PathBuf>,
+}
+
+/// What the threads of a campaign share.
+struct Progress {
+    /// The next one, and the end of those that are run however long it takes.
+    seeds: Range<u64>,
+    until: Instant,
+    counts: Counts,
+    failed: Vec<Case>,
+}
+
+impl Progress {
+    fn next(&mut self) -> Option<u64> {
+        let goes_on = self.failed.is_empty() && (!self.seeds.is_empty() || Instant::now() < self.until);
+        self.seeds.start += 1;
+        goes_on.then_some(self.seeds.start - 1)
+    }
 }
 
 fn sum(counts: &Counts, violations: u64) -> Sum {
@@ -58,51 +93,67 @@ fn sum(counts: &Counts, violations: u64) -> Sum {
         cuts: counts.partitions + counts.one_way + counts.partial,
         pauses: counts.pauses,
         disk_faults: disk_errors + unsynced_lost + rotten + wiped + slow_disks,
+        clock_faults: counts.clock_jumps + counts.clock_freezes,
+        member_changes: counts.members_added
+            + counts.members_promoted
+            + counts.members_removed
+            + counts.members_replaced,
+        transfers: counts.transfers,
         violations,
     }
 }
 
-fn main() -> Result<ExitCode> {
-    let options = Options::parse();
-    let seeds = options.seed.map_or(options.from..options.from + options.seeds, |seed| seed..seed + 1);
-    let began = Instant::now();
-    let mut all = Counts::default();
-    let run = |seed, trace| {
-        let world = World::new(seed, options.members, trace);
-        if options.options {
-            println!("seed {seed}: {:?}", world.options());
-        }
-        std::panic::catch_unwind(AssertUnwindSafe(|| world.run(options.seconds * 1_000)))
-    };
-    for seed in seeds.clone() {
-        let Ok((counts, hash)) = run(seed, options.trace) else {
-            let members = options.members.map(|members| format!(" --members {members}")).unwrap_or_default();
-            println!(
-                "seed {seed} failed; again with: sim --seed {seed} --seconds {}{members} --trace",
-                options.seconds
-            );
-            ledger::note(options.ledger.as_deref(), Campaign::Simulator, &sum(&all, 1))?;
-            return Ok(ExitCode::FAILURE);
-        };
-        all.add(&counts);
-        if !options.once && run(seed, false).ok().map(|(_, hash)| hash) != Some(hash) {
-            println!("seed {seed} is not deterministic: its two runs had different traces");
-            return Ok(ExitCode::FAILURE);
+fn work(options: &Options, progress: &Mutex<Progress>) {
+    let progress = || progress.lock().expect("nobody panics with it");
+    let Options { members, seconds, only, without, .. } = options;
+    for seed in std::iter::from_fn(|| progress().next()) {
+        let case = Case { seed, members: *members, seconds: *seconds, only: only.clone(), without: without.clone() };
+        let run = |trace| case.world(trace).run(seconds * 1_000);
+        let judged = catch_unwind(|| {
+            let (counts, hash) = run(options.trace);
+            assert!(options.once || run(false).1 == hash, "seed {seed} is not deterministic: it has two traces");
+            counts
+        });
+        match judged {
+            Ok(counts) => progress().counts.add(&counts),
+            Err(_) => progress().failed.push(case),
         }
     }
-    let seconds = began.elapsed().as_secs_f64();
-    let runs = if options.once { 1.0 } else { 2.0 };
-    let simulated = all.virtual_ms as f64 / 1e3;
-    print!("{}", all.report());
+}
+
+fn main() -> Result<ExitCode> {
+    let (options, began) = (Options::parse(), Instant::now());
+    let seeds = options.seed.map_or(options.from..options.from + options.seeds, |seed| seed..seed + 1);
+    let (first, until) = (seeds.start, began + Duration::from_secs(options.minutes * 60));
+    let progress = Mutex::new(Progress { seeds, until, counts: Counts::default(), failed: Vec::new() });
+    let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?;
+    thread::scope(|scope| (0..jobs.get()).for_each(|_| drop(scope.spawn(|| work(&options, &progress)))));
+    let Progress { counts, failed, .. } = progress.into_inner()?;
+    if options.seed.is_none() {
+        ledger::note(options.ledger.as_deref(), Campaign::Simulator, &sum(&counts, failed.len() as u64))?;
+    }
+    if let Some(case) = failed.first() {
+        println!("seed {} failed; again with: scripts/sim.sh {case} --trace", case.seed);
+        if options.seed.is_none() {
+            println!("looking for less that fails the same way …");
+            let least = case.shrink();
+            let _ = catch_unwind(|| least.world(false).run(least.seconds * 1_000));
+            println!("shrunk to: scripts/sim.sh {least} --trace");
+        }
+        return Ok(ExitCode::FAILURE);
+    }
+    if options.seed.is_none() {
+        print!("{}", counts.report());
+    }
+    let (simulated, used) = (counts.virtual_ms as f64 / 1e3, cpu::seconds_of(std::process::id())?);
     println!(
-        "simulated {} seeds from {} on, {:.2} hours of virtual time in {seconds:.1} s: {:.0} × real time",
-        seeds.end - seeds.start,
-        seeds.start,
+        "simulated {} seeds from {first} on, {:.2} hours, in {:.0?} with {used:.0} s of a processor: {:.0} × real time a core",
+        counts.runs,
         simulated / 3_600.0,
-        runs * simulated / seconds
+        began.elapsed(),
+        simulated * if options.once { 1.0 } else { 2.0 } / used
     );
-    ledger::note(options.ledger.as_deref(), Campaign::Simulator, &sum(&all, 0))?;
-    let missing = all.missing(options.members == Some(1));
+    let missing = counts.missing(options.members == Some(1));
     if options.seed.is_none() && !missing.is_empty() {
         println!("the campaign met none of: {}", missing.join(", "));
         return Ok(ExitCode::FAILURE);

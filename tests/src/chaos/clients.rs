@@ -147,7 +147,9 @@ impl One {
                 Err(_) => Outcome::Unknown,
             };
             self.learn(&outcome);
-            if !matches!(outcome, Outcome::Done { .. }) {
+            if matches!(outcome, Outcome::Unknown)
+                || (matches!(outcome, Outcome::Refused) && self.rng.random_ratio(1, 10))
+            {
                 client = None;
                 self.move_on();
             }
@@ -179,7 +181,7 @@ impl One {
 
     fn call(&mut self) -> Call {
         let (n, at) = (self.ops.len(), self.rng.random_range(0..KEYS));
-        let value = |part: &str| Bytes::from(format!("{}.{n}{part}", self.id));
+        let value = |part: &str| Bytes::from(format!("{}-{n}{part}", self.id));
         match self.rng.random_range(0..20) {
             0..=5 => Call::Put { key: key(at), value: value("") },
             6 => Call::Delete { key: key(at) },
@@ -211,7 +213,8 @@ fn refusal(status: &Status) -> Outcome {
     if status.code() == Code::OutOfRange && status.message().contains("compacted") {
         return Outcome::Refused;
     }
-    let before = status.message().contains("too many requests") || status.message().contains("tcp connect error");
+    let texts = ["too many requests", "database space exceeded", "tcp connect error"];
+    let before = texts.iter().any(|text| status.message().contains(text));
     if before && matches!(status.code(), Code::Unknown | Code::ResourceExhausted | Code::Unavailable) {
         return Outcome::Refused;
     }

@@ -194,7 +194,7 @@ impl One {
 
     /// True: the key is there, attached to the lease.
     async fn put(&mut self, key: &str, lease: i64, n: usize) -> bool {
-        let (key, value) = (bytes::Bytes::from(key.to_owned()), bytes::Bytes::from(format!("{LEASED}{}.{n}", self.id)));
+        let (key, value) = (bytes::Bytes::from(key.to_owned()), bytes::Bytes::from(format!("{LEASED}{}-{n}", self.id)));
         let call = Call::Put { key: key.clone(), value: value.clone() };
         let request = pb::PutRequest { key, value, lease, prev_kv: true, ..Default::default() };
         let called = clients::now(self.zero);

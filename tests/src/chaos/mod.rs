@@ -2,34 +2,42 @@
 //!
 //! # The life of a round
 //!
-//! 1. Three or five members begin, each in a network namespace of its own where the machine allows that ([`network`]).
-//!    Where it is asked for ([`Plan::short_logs`]) their logs are cut so soon that who was away for a moment gets the
-//!    whole state of another member.
+//! 1. Three or five members begin, with TLS on all ports, each in a network namespace of its own where the machine allows
+//!    that ([`network`]), with a disk ([`disks`]) and a wall clock ([`clocks`]). Where it is asked for
+//!    ([`Plan::short_logs`]) their logs are cut so soon that who was away for a moment gets the whole state of another member.
 //! 2. Clients on all of them put, delete, compare and read without a pause and write down everything ([`clients`]);
 //!    watchers follow all of it, from member to member ([`watchers`]); keys come and go with leases ([`lessors`]); what all
 //!    watchers have seen is compacted ([`compactor`]); somebody asks who leads ([`leaders`]).
-//! 3. The nemesis kills, stops, pauses and cuts off members, alone or together, from a seed ([`nemesis`]). The seed gives
-//!    the same misfortunes again, not the same run: the machine has its own mind.
-//! 4. All is healed. Every member must answer within two election timeouts and what its start takes. Then the verdict
-//!    ([`verdict`]): the history is strictly serializable ([`crate::history`], and once more, without revisions, [`windows`]),
-//!    all that each watcher put together from revision 1 on and what a watch on any member tells now are the same, leases kept
-//!    their word, all members hold the same keys with the same hash, no term had two leaders, and no member ended that was not
-//!    made to.
+//! 3. Misfortunes are dealt from a seed ([`faults`]), and the [`nemesis`] lets them happen, one or two at a time, while an
+//!    [`operator`] replaces members and moves leaders. The seed gives the same misfortunes again, not the same run: the
+//!    machine has its own mind.
+//! 4. All is healed. Every member must answer within two election timeouts and what its start takes. Then the [`verdict`]:
+//!    the history is strictly serializable ([`crate::history`], and once more, without revisions, [`windows`]), all that
+//!    each watcher put together from revision 1 on and what a watch on any member tells now are the same, leases kept their
+//!    word, all members hold the same keys with the same hash, no term had two leaders, and no member ended without a reason.
+//! 5. The members are stopped. Where a log is still whole, the simulator's invariants judge all logs, and what clients and
+//!    watchers were told against them ([`crate::sim::recorded`]).
 //!
-//! A round that fails keeps folders and logs. What should happen in a run and did not is a failure too: a nemesis that
-//! hits nobody proves nothing.
+//! A round that fails keeps folders and logs.
 
 pub mod clients;
+pub mod clocks;
 pub mod compactor;
+pub mod disks;
+pub mod faults;
 pub mod leaders;
 pub mod lessors;
 pub mod nemesis;
 pub mod network;
+pub mod operator;
+pub mod report;
+pub mod shaper;
 pub mod verdict;
 pub mod watchers;
 
 use std::{
-    fs,
+    fs::{self, File},
+    io::Write as _,
     path::PathBuf,
     sync::atomic::Ordering::SeqCst,
     time::{Duration, Instant},
@@ -40,26 +48,33 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{
-    cluster::{Cluster, Layout},
-    history::{Summary, windows},
+    client::Client,
+    cluster::{Cluster, Layout, eventually},
+    history::windows,
+    pki::{Authority, Wish},
     process::Kind,
+    sim::recorded,
 };
 use clients::Clients;
 use compactor::Compactor;
+use faults::{Deck, Fault, Means};
 use leaders::Leaders;
-use lessors::{Leases, Lessors};
-use nemesis::{Fault, Nemesis, Strokes, alive};
+use lessors::Lessors;
+use nemesis::Nemesis;
 use network::Network;
+use report::{Report, Strokes};
 use watchers::Watchers;
 
 /// Half the defaults, in the same proportion: more elections in the same time.
 const HEARTBEAT_MS: u64 = 50;
-const ELECTION_MS: u64 = 500;
+const ELECTION: Duration = Duration::from_millis(500);
 /// What a debug build needs on a busy machine until it has replayed its log and opened its sockets.
 const START: Duration = Duration::from_secs(8);
+/// From a heal until all members answer.
+const HEALED: Duration = START.saturating_add(ELECTION.saturating_mul(2));
 /// Clients of a round.
 const CLIENTS: usize = 12;
-/// Misfortunes of a round: longer rounds only make the history larger.
+/// Turns of a round, in which about a deck is dealt: longer rounds only make the history larger.
 const TURNS: usize = 40;
 /// Clients that hold leases.
 const LESSORS: usize = 3;
@@ -79,89 +94,17 @@ pub struct Plan {
     pub kind: Kind,
     pub size: usize,
     pub seed: u64,
+    pub means: Means,
     /// Members keep so little of their logs that who was away gets an archive.
     pub short_logs: bool,
+    /// Which kind of [`disks`] they have.
+    pub shims: bool,
+    /// An earlier version: members begin with it, and each rolling restart is an upgrade or a rollback.
+    pub previous: Option<PathBuf>,
     /// Ends when so many processes were killed, if that comes first.
     pub kills: usize,
-    /// Ends then, if that comes first.
-    pub until: Instant,
     /// For data and logs.
     pub folder: PathBuf,
-}
-
-/// What happened.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Report {
-    pub rounds: usize,
-    pub turns: usize,
-    pub strokes: Strokes,
-    /// Terms that had a leader, but for the first of each round.
-    pub leader_changes: usize,
-    pub resumed: usize,
-    pub short_rounds: usize,
-    pub archives: usize,
-    pub compactions: usize,
-    pub leases: Leases,
-    pub revisions: usize,
-    /// From a heal until every member answered; the longest.
-    pub slowest_heal: Duration,
-    pub history: Summary,
-    /// Pieces of the history that were judged again, without revisions.
-    pub windows: usize,
-}
-
-impl Report {
-    pub fn add(&mut self, other: Self) {
-        self.rounds += other.rounds;
-        self.turns += other.turns;
-        self.strokes.add(other.strokes);
-        self.leader_changes += other.leader_changes;
-        self.resumed += other.resumed;
-        self.short_rounds += other.short_rounds;
-        self.archives += other.archives;
-        self.compactions += other.compactions;
-        self.leases.add(other.leases);
-        self.revisions += other.revisions;
-        self.slowest_heal = self.slowest_heal.max(other.slowest_heal);
-        self.history.add(other.history);
-        self.windows += other.windows;
-    }
-
-    /// What should have happened, and did not.
-    #[must_use]
-    pub fn missing(&self, network: &Network) -> Vec<&'static str> {
-        let (strokes, history) = (&self.strokes, &self.history);
-        let namespaces = matches!(network, Network::Namespaces { .. });
-        let wanted = [
-            ("kills", strokes.kills),
-            ("kills of leaders", strokes.leaders_killed),
-            ("kills of all", strokes.all_killed),
-            ("stops", strokes.stops),
-            ("pauses", strokes.pauses),
-            ("pauses of leaders", strokes.leaders_paused),
-            ("partitions", strokes.partitions),
-            ("partitions in one direction", if namespaces { strokes.one_way } else { 1 }),
-            ("leaders that were cut off", if namespaces { strokes.leaders_cut_off } else { 1 }),
-            ("lossy networks", if namespaces { strokes.lossy } else { 1 }),
-            ("changes of leaders", self.leader_changes),
-            ("watches that went on elsewhere", self.resumed),
-            ("members that were away for long", strokes.away),
-            ("archives that took the place of a state", if self.short_rounds > 0 { self.archives } else { 1 }),
-            ("compactions", self.compactions),
-            ("renewals of leases", self.leases.renewed),
-            ("keys whose lease had to live", self.leases.alive),
-            ("keys whose lease was revoked", self.leases.revoked),
-            ("keys whose lease ran out", self.leases.expired),
-            ("windows of the history", self.windows),
-            ("answers", history.done),
-            ("requests without an answer", history.unknown),
-            ("of these some that took effect", history.unknown_effective),
-            ("transactions that failed", history.txns_failed),
-            ("reads", history.reads),
-            ("serializable reads that were behind", history.reads_behind),
-        ];
-        wanted.iter().filter(|(_, times)| *times == 0).map(|(name, _)| *name).collect()
-    }
 }
 
 /// One round.
@@ -169,154 +112,155 @@ impl Report {
 /// # Errors
 /// A violation, or a member that does not come back.
 pub async fn round(plan: &Plan, network: &Network) -> Result<Report> {
-    let mut flags = vec![format!("--heartbeat-interval={HEARTBEAT_MS}"), format!("--election-timeout={ELECTION_MS}")];
+    let mut nemesis = Nemesis::new(lay_out(plan, network)?, network, plan)?;
+    let mut report = play(plan, &mut nemesis).await.inspect_err(|_| nemesis.keep())?;
+    report.strokes.overtaken = network.take_overtaken();
+    Ok(report)
+}
+
+fn lay_out(plan: &Plan, network: &Network) -> Result<Cluster> {
+    let mut flags = vec![
+        format!("--heartbeat-interval={HEARTBEAT_MS}"),
+        format!("--election-timeout={}", ELECTION.as_millis()),
+        // It would refuse nearly every change here, where nobody stays connected for five seconds.
+        "--strict-reconfig-check=false".to_owned(),
+    ];
     if plan.short_logs {
         flags.extend(SHORT.map(str::to_owned));
         flags.extend(SHORT_SEGMENTS.iter().filter(|_| plan.kind == Kind::Conclave).map(|flag| (*flag).to_owned()));
     }
-    let mut cluster = Cluster::lay_out(&Layout {
-        kind: plan.kind,
-        size: plan.size,
-        seed: plan.seed,
-        flags,
-        folder: Some(plan.folder.clone()),
-        places: network.places(),
-    })?;
-    network.heal(&cluster)?;
-    let all: Vec<_> = (0..plan.size).collect();
-    cluster.start_members(&all)?;
-    let urls = cluster.urls();
+    let (folder, places) = (Some(plan.folder.clone()), network.places());
+    let mut cluster =
+        Cluster::lay_out(&Layout { kind: plan.kind, size: plan.size, seed: plan.seed, flags, folder, places })?;
+    // Good by any clock.
+    let days = (-clocks::MOST_DAYS - 1, clocks::MOST_DAYS + 1);
+    let authority = Authority::new(&plan.folder, "authority", days)?;
+    let hosts = network::ADDRESSES.into_iter().chain(["127.0.0.1"]).collect();
+    cluster.secure(&authority, &authority.issue("members", &Wish { hosts, days, ..Wish::default() })?);
+    Ok(cluster)
+}
+
+async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
+    nemesis.cluster.start_members(&(0..plan.size).collect::<Vec<_>>())?;
+    let urls = nemesis.cluster.urls();
+    let founders =
+        eventually("members", async || operator::members(&mut Client::connect(&urls[0]).await?).await).await?;
     let leaders = Leaders::look(urls.clone());
     let clients = Clients::start(urls.clone(), CLIENTS, plan.seed);
     let lessors = Lessors::start(urls.clone(), LESSORS, CLIENTS + 1, clients.zero, plan.seed);
     let watchers = Watchers::start(urls.clone(), plan.seed);
     let compactor = Compactor::start(urls, watchers.slowest());
-    let mut nemesis = Nemesis { network, strokes: Strokes::default() };
-    let turns = strike(plan, &mut nemesis, &mut cluster, &leaders, &clients).await?;
+    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
+    strike(plan, nemesis, &leaders, &clients, &mut rng).await?;
 
-    nemesis.heal(&mut cluster)?;
-    let bound = START + 2 * Duration::from_millis(ELECTION_MS);
-    let slowest_heal = verdict::lives(&cluster, bound).await?;
+    let slowest_heal = nemesis.heal(HEALED).await?;
     if plan.short_logs {
-        send_away(&mut nemesis, &mut cluster, &leaders, &clients, bound).await?;
+        send_away(nemesis, &leaders, &clients, &mut rng).await?;
     }
-    alive(&mut cluster)?;
     let zero = clients.zero;
     let mut ops = clients.stop()?;
     let windows = windows::judge(&ops).map_err(|why| anyhow::anyhow!("without revisions: {why}"))?;
     let (puts, mut leases) = tokio::task::spawn_blocking(move || lessors.stop()).await??;
     ops.extend(puts);
     let (compacted, compactions) = tokio::task::spawn_blocking(move || compactor.stop()).await??;
-    lessors::gone(&cluster).await?;
-    let (op, last) = verdict::last_write(&cluster, zero, CLIENTS).await?;
+    nemesis.reap()?;
+    let cluster = &nemesis.cluster;
+    lessors::gone(cluster).await?;
+    let (op, last) = verdict::last_write(cluster, zero, CLIENTS).await?;
     ops.push(op);
     let (seen, resumed) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
-    let history = verdict::judge(&cluster, &mut ops, &seen, compacted, last).await?;
+    let history = verdict::judge(cluster, &mut ops, &seen, compacted, last).await?;
     leases.expired = lessors::deletes(&seen[0], 0).len().saturating_sub(leases.revoked);
-    alive(&mut cluster)?;
-    let terms = leaders.terms().map_err(anyhow::Error::msg)?;
-    Ok(Report {
-        rounds: 1,
-        turns,
-        strokes: nemesis.strokes,
-        leader_changes: terms.saturating_sub(1),
-        resumed,
-        short_rounds: usize::from(plan.short_logs),
-        archives: archives(&cluster)?,
-        compactions,
-        leases,
-        revisions: usize::try_from(last).context("a revision is positive")?,
-        slowest_heal,
-        history,
-        windows,
-    })
+    let leader_changes = leaders.terms().map_err(anyhow::Error::msg)?.saturating_sub(1);
+    let (archives, misdated) = (archives(cluster)?, logged(cluster, clocks::is_misdated)?);
+    let mut strokes = Strokes { leader_changes, resumed, archives, misdated, compactions, windows, ..nemesis.strokes };
+
+    nemesis.reap()?;
+    if plan.kind == Kind::Conclave {
+        (0..plan.size).try_for_each(|n| nemesis.cluster.kill(n))?;
+        let folders: Vec<_> = nemesis.cluster.members.iter().map(|member| member.data_dir.clone()).collect();
+        strokes.entries = recorded::judge(&founders, &folders, &ops, &seen).context("by the logs of the members")?;
+    }
+    Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), strokes, leases, slowest_heal, history })
 }
 
 /// On a slow machine nobody may have been away for long enough: then a follower is, for as long as it takes.
 async fn send_away(
     nemesis: &mut Nemesis<'_>,
-    cluster: &mut Cluster,
     leaders: &Leaders,
     clients: &Clients,
-    bound: Duration,
+    rng: &mut ChaCha8Rng,
 ) -> Result<()> {
-    for n in 0..cluster.members.len() {
-        if archives(cluster)? > 0 {
-            break;
-        }
-        if leaders.current() != Some(n) {
-            let mut fault = Fault::Away(n);
-            nemesis.inflict(&mut fault, cluster, leaders.current())?;
-            breathe(clients, 2 * AWAY, 6 * START).await;
-            nemesis.undo(&fault, cluster)?;
-            verdict::lives(cluster, bound).await?;
+    for n in 0..nemesis.cluster.members.len() {
+        if archives(&nemesis.cluster)? == 0 && leaders.current() != Some(n) {
+            nemesis.inflict(&Fault::Away(n), leaders.current(), rng).await?;
+            breathe(nemesis, clients, 2 * AWAY, 6 * START).await?;
+            nemesis.heal(HEALED).await?;
         }
     }
     Ok(())
 }
 
-/// How often members put in another one's state, by their logs.
+/// How often members put in another one's state.
 fn archives(cluster: &Cluster) -> Result<usize> {
-    let mut found = 0;
-    for log in cluster.members.iter().filter_map(|member| member.log.as_ref()) {
-        found += fs::read_to_string(log)?.matches(INSTALLED).count();
-    }
-    Ok(found)
+    logged(cluster, |line| line.contains(INSTALLED))
 }
 
-/// Misfortune after misfortune; how many.
+/// How many such lines members logged.
+fn logged(cluster: &Cluster, is_such: fn(&str) -> bool) -> Result<usize> {
+    let logs = cluster.members.iter().filter_map(|member| member.log.as_ref());
+    logs.map(|log| Ok(fs::read_to_string(log)?.lines().filter(|line| is_such(line)).count())).sum()
+}
+
+/// Misfortune after misfortune. `nemesis.log` beside the members' logs says when each began and ended.
 async fn strike(
     plan: &Plan,
     nemesis: &mut Nemesis<'_>,
-    cluster: &mut Cluster,
     leaders: &Leaders,
     clients: &Clients,
-) -> Result<usize> {
-    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
-    let election = Duration::from_millis(ELECTION_MS);
-    let mut turns = 0;
-    while turns < TURNS && nemesis.strokes.kills < plan.kills && Instant::now() < plan.until {
-        turns += 1;
+    rng: &mut ChaCha8Rng,
+) -> Result<()> {
+    let (mut deck, mut log) = (Deck::default(), File::create(plan.folder.join("nemesis.log"))?);
+    for turn in 1..=TURNS {
         let mut faults = Vec::new();
         for _ in 0..if rng.random_range(0..3) == 0 { 2 } else { 1 } {
             let leader = leaders.current();
-            let mut fault = nemesis.choose(plan.size, leader, &mut rng);
-            nemesis.inflict(&mut fault, cluster, leader).with_context(|| format!("turn {turns}, {fault:?}"))?;
-            if matches!(fault, Fault::Away(_)) {
-                breathe(clients, AWAY, START).await;
+            let fault = deck.deal(plan.means, plan.size, leader, rng);
+            writeln!(log, "{:?} turn {turn}, led by {leader:?}: {fault:?}", chrono::Utc::now())?;
+            // What a disk forgets takes as many draws as it has sectors, which must not change what comes next.
+            let mut chance = ChaCha8Rng::from_rng(rng);
+            nemesis.inflict(&fault, leader, &mut chance).await.with_context(|| format!("turn {turn}, {fault:?}"))?;
+            if plan.short_logs && matches!(fault, Fault::Away(_)) {
+                breathe(nemesis, clients, AWAY, START).await?;
             }
             faults.push(fault);
-            hold(nemesis::duration(election, &mut rng)).await;
+            nemesis.hold(faults::duration(ELECTION, rng)).await?;
         }
         if rng.random() {
             faults.reverse();
         }
         for fault in faults {
-            nemesis.undo(&fault, cluster).with_context(|| format!("turn {turns}, end of {fault:?}"))?;
+            nemesis.undo(&fault).with_context(|| format!("turn {turn}, end of {fault:?}"))?;
         }
-        alive(cluster).with_context(|| format!("turn {turns}"))?;
+        writeln!(log, "{:?} turn {turn} is undone", chrono::Utc::now())?;
+        nemesis.tend().await.with_context(|| format!("turn {turn}"))?;
+        if nemesis.strokes.kills >= plan.kills {
+            break;
+        }
         if rng.random_range(0..3) > 0 {
-            breathe(clients, BREATH, START).await;
+            breathe(nemesis, clients, BREATH, START).await?;
         } else {
-            hold(nemesis::duration(election, &mut rng)).await;
+            nemesis.hold(faults::duration(ELECTION, rng)).await?;
         }
     }
-    Ok(turns)
-}
-
-/// Time passes: here it is what is wanted, and stands for no condition.
-async fn hold(time: Duration) {
-    let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
+    Ok(())
 }
 
 /// Until some requests were answered, or too much time has passed; the verdict on that is at the end.
-async fn breathe(clients: &Clients, answers: usize, most: Duration) {
-    let enough = clients.progress.done.load(SeqCst) + answers;
-    let mut looks = tokio::time::interval(Duration::from_millis(20));
-    let _ = tokio::time::timeout(most, async {
-        while clients.progress.done.load(SeqCst) < enough {
-            looks.tick().await;
-        }
-    })
-    .await;
+async fn breathe(nemesis: &mut Nemesis<'_>, clients: &Clients, answers: usize, most: Duration) -> Result<()> {
+    let (enough, until) = (clients.progress.done.load(SeqCst) + answers, Instant::now() + most);
+    while clients.progress.done.load(SeqCst) < enough && Instant::now() < until {
+        nemesis.hold(Duration::from_millis(50)).await?;
+    }
+    Ok(())
 }

@@ -1,177 +1,119 @@
-//! What befalls the members, from a seed.
+//! Who lets misfortunes happen, puts them right again, and knows which member had a reason to end.
 
-use std::{os::unix::process::ExitStatusExt, time::Duration};
+use std::{
+    os::unix::process::ExitStatusExt,
+    path::PathBuf,
+    process::ExitStatus,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context, Result, bail};
-use rand::{Rng, RngExt, seq::SliceRandom};
+use anyhow::{Context, Result, ensure};
+use rand::Rng;
 use rustix::process::Signal;
 
-use super::network::{Network, Rule};
-use crate::{cluster::Cluster, process::Kind};
+use super::{
+    Plan,
+    clocks::Clock,
+    disks::{Ailment, Disk},
+    faults::Fault,
+    network::{Network, Rule},
+    operator::{self, Replacement, Step},
+    report::Strokes,
+    verdict,
+};
+use crate::{client::PATIENCE, cluster::Cluster, process::Kind};
 
-/// One misfortune, until it is undone.
-#[derive(Clone, Debug)]
-pub enum Fault {
-    /// SIGKILL, of all at the same moment.
-    Kill(Vec<usize>),
-    /// SIGKILL, and so many writes by the others that the log is cut behind it.
-    Away(usize),
-    /// SIGTERM, and a drain.
-    Stop(usize),
-    /// SIGSTOP.
-    Pause(Vec<usize>),
-    /// Nothing gets from one to the other.
-    Cut(Vec<(usize, usize)>),
-    /// One packet in five is lost, from one to the other.
-    Lossy(Vec<(usize, usize)>),
-    /// Nothing comes in through this member's proxy.
-    Swallow(Vec<usize>),
+/// Exit codes (`docs/operations/failing-disk.md`): of the engine's disk and the log's, and of who was removed.
+const OF_DISKS: [i32; 2] = [74, 75];
+const REMOVED: i32 = 79;
+/// How long a rolling restart waits for a member, which another misfortune may keep from answering.
+const ROLL: Duration = Duration::from_secs(2);
+/// Between two steps of a replacement.
+const STEP: Duration = Duration::from_millis(100);
+
+/// What a member runs on.
+struct Machine {
+    disk: Disk,
+    clock: Clock,
+    /// Its disk refuses calls now.
+    refuses: bool,
+    /// Its disk did since its process began.
+    refused: bool,
 }
 
-/// What happened how often; each of them that is zero in a long run is a failure of the run.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Strokes {
-    /// Processes that were killed, whatever with.
-    pub kills: usize,
-    pub leaders_killed: usize,
-    pub all_killed: usize,
-    pub away: usize,
-    pub stops: usize,
-    pub pauses: usize,
-    pub leaders_paused: usize,
-    pub partitions: usize,
-    pub one_way: usize,
-    pub leaders_cut_off: usize,
-    pub lossy: usize,
-}
-
-/// What may be hit: the members that run, and what is known of them.
-#[derive(Debug)]
+/// The members, and all that can be done to them.
 pub struct Nemesis<'a> {
-    pub network: &'a Network,
+    /// In front of the machines, so that processes end before their disks go.
+    pub cluster: Cluster,
     pub strokes: Strokes,
+    network: &'a Network,
+    machines: Vec<Machine>,
+    previous: Option<PathBuf>,
+    replacement: Option<Replacement>,
 }
 
-/// Everyone who is not in `of`.
-fn others(size: usize, of: &[usize]) -> Vec<usize> {
-    (0..size).filter(|n| !of.contains(n)).collect()
-}
-
-fn pairs(from: &[usize], to: &[usize]) -> Vec<(usize, usize)> {
-    from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).filter(|(from, to)| from != to).collect()
-}
-
-impl Nemesis<'_> {
-    /// Chooses; does nothing yet.
-    pub fn choose(&self, size: usize, leader: Option<usize>, rng: &mut impl Rng) -> Fault {
-        let mut shuffled: Vec<_> = (0..size).collect();
-        shuffled.shuffle(rng);
-        let any = shuffled[0];
-        let leader = leader.unwrap_or(any);
-        let all: Vec<_> = (0..size).collect();
-        match rng.random_range(0..110) {
-            100.. => Fault::Away(any),
-            0..15 => Fault::Kill(vec![any]),
-            15..30 => Fault::Kill(vec![leader]),
-            30..36 => Fault::Kill(all),
-            36..42 => Fault::Kill(shuffled[..=size / 2].to_vec()),
-            42..48 => Fault::Stop(if rng.random() { leader } else { any }),
-            48..54 => Fault::Pause(vec![any]),
-            54..62 => Fault::Pause(vec![leader]),
-            62..65 => Fault::Pause(all),
-            _ => self.partition(&shuffled, leader, rng),
+impl<'a> Nemesis<'a> {
+    /// Gives disks and clocks to members that were never started.
+    ///
+    /// # Errors
+    /// If the machine does not do it.
+    pub fn new(mut cluster: Cluster, network: &'a Network, plan: &Plan) -> Result<Self> {
+        let mut machines = Vec::new();
+        for member in &mut cluster.members {
+            let disk = Disk::make(&member.data_dir, plan.shims)?;
+            let clock = Clock::make(&member.data_dir.with_extension("clock"))?;
+            member.data_dir = disk.path().join(&member.name);
+            member.program.clone_from(&plan.previous);
+            if plan.means.clocks {
+                member.under.extend(clock.under()?);
+            }
+            machines.push(Machine { disk, clock, refuses: false, refused: false });
         }
-    }
-
-    fn partition(&self, shuffled: &[usize], leader: usize, rng: &mut impl Rng) -> Fault {
-        let (size, any) = (shuffled.len(), shuffled[0]);
-        let all: Vec<_> = (0..size).collect();
-        if matches!(self.network, Network::Proxies) {
-            // In: one member, the leader, or everybody.
-            return Fault::Swallow(match rng.random_range(0..3) {
-                0 => vec![any],
-                1 => vec![leader],
-                _ => all,
-            });
-        }
-        let apart = |one: &[usize]| [pairs(one, &others(size, one)), pairs(&others(size, one), one)].concat();
-        match rng.random_range(0..9) {
-            0..=1 => Fault::Cut(apart(&[leader])),
-            2 => Fault::Cut(apart(&[any])),
-            3 => Fault::Cut(apart(&shuffled[..size / 2])),
-            4 => Fault::Cut(pairs(&[leader], &others(size, &[leader]))),
-            5 => Fault::Cut(pairs(&others(size, &[leader]), &[leader])),
-            // Both are reached by the third.
-            6 => Fault::Cut(vec![(shuffled[0], shuffled[1]), (shuffled[1], shuffled[0])]),
-            7 => Fault::Cut(pairs(&all, &all)),
-            _ => Fault::Lossy(pairs(&all, &all)),
-        }
+        network.heal(&cluster)?;
+        let (strokes, previous) = (Strokes::default(), plan.previous.clone());
+        Ok(Self { cluster, strokes, network, machines, previous, replacement: None })
     }
 
     /// Lets it happen. What cannot happen, because a member does not run, does not.
     ///
     /// # Errors
-    /// If the machine does not do it; or if a member had ended by itself.
-    pub fn inflict(&mut self, fault: &mut Fault, cluster: &mut Cluster, leader: Option<usize>) -> Result<()> {
-        let size = cluster.members.len();
+    /// If the machine does not do it; or if a member had ended without a reason.
+    pub async fn inflict(&mut self, fault: &Fault, leader: Option<usize>, rng: &mut impl Rng) -> Result<()> {
+        self.reap()?;
         match fault {
-            Fault::Kill(victims) => {
-                victims.retain(|n| cluster.members[*n].server.is_some());
-                alive(cluster)?;
-                // Stopped first, so that the first to die is not missed by the last.
-                for n in &*victims {
-                    cluster.members[*n].server.as_ref().context("it runs")?.pause(true)?;
-                }
-                victims.iter().try_for_each(|n| cluster.kill(*n))?;
-                self.strokes.kills += victims.len();
-                self.strokes.leaders_killed += usize::from(leader.is_some_and(|leader| victims.contains(&leader)));
-                self.strokes.all_killed += usize::from(victims.len() == size);
+            Fault::Kill(victims) => self.kill(victims, leader)?,
+            Fault::PowerCut(victims) => {
+                self.pause(victims, true)?;
+                victims.iter().try_for_each(|n| self.ail(*n, Ailment::Off))?;
+                self.kill(victims, leader)?;
+                self.strokes.power_cuts +=
+                    victims.iter().filter(|n| self.machines[**n].disk.lose_power(rng) > 0).count();
             }
             Fault::Away(n) => {
-                alive(cluster)?;
-                if cluster.members[*n].server.is_some() {
-                    cluster.kill(*n)?;
-                    self.strokes.kills += 1;
-                    self.strokes.away += 1;
-                }
+                self.kill(&[*n], leader)?;
+                self.strokes.away += 1;
             }
-            Fault::Stop(n) => {
-                alive(cluster)?;
-                let Some(mut server) = cluster.members[*n].server.take() else { return Ok(()) };
-                server.pause(false)?;
-                let status = server.stop()?;
-                // etcd ends by the signal that it was asked with, and so does a process that has not come so far as to
-                // listen for signals, which it does before it logs its first line.
-                let may_die = server.kind == Kind::Etcd || server.log().is_empty();
-                let as_asked = may_die && status.signal() == Some(Signal::TERM.as_raw());
-                if !status.success() && !as_asked {
-                    bail!("{} ended with {status} when it was asked to\n{}", cluster.members[*n].name, server.log());
-                }
-                self.strokes.stops += 1;
-            }
+            Fault::Stop(n) => self.stop(*n)?,
             Fault::Pause(victims) => {
-                victims.retain(|n| cluster.members[*n].server.is_some());
-                for n in &*victims {
-                    cluster.members[*n].server.as_ref().context("it runs")?.pause(true)?;
-                }
-                self.strokes.pauses += victims.len();
-                self.strokes.leaders_paused += usize::from(leader.is_some_and(|leader| victims.contains(&leader)));
+                let paused = self.pause(victims, true)?;
+                self.strokes.pauses += paused.len();
+                self.strokes.leaders_paused += usize::from(leader.is_some_and(|leader| paused.contains(&leader)));
             }
-            Fault::Cut(pairs) => {
-                pairs.iter().try_for_each(|(from, to)| self.network.rule(Rule::Drop, *from, *to, true))?;
-                self.strokes.partitions += 1;
-                self.strokes.one_way += usize::from(pairs.iter().any(|(from, to)| !pairs.contains(&(*to, *from))));
-                let reaches = |n: usize| (0..size).any(|to| to != n && !pairs.contains(&(n, to)));
-                self.strokes.leaders_cut_off += usize::from(leader.is_some_and(|leader| !reaches(leader)));
-            }
-            Fault::Lossy(pairs) => {
-                pairs.iter().try_for_each(|(from, to)| self.network.rule(Rule::Lossy, *from, *to, true))?;
-                self.strokes.lossy += 1;
-            }
+            Fault::Links(rule, pairs) => self.spoil(*rule, pairs, leader)?,
             Fault::Swallow(victims) => {
-                victims.iter().for_each(|n| Network::swallow(cluster, *n, true));
+                victims.iter().for_each(|n| Network::swallow(&self.cluster, *n, true));
                 self.strokes.partitions += 1;
             }
+            Fault::Disk(n, ailment) => self.ail(*n, *ailment)?,
+            Fault::Clock(n, seconds) => {
+                self.machines[*n].clock.set(*seconds)?;
+                self.strokes.clock_steps += 1;
+            }
+            Fault::Transfers(heirs) => self.transfer(heirs, leader).await,
+            Fault::Replace { place, joint } => {
+                self.replacement.get_or_insert_with(|| Replacement::of(&self.cluster, *place, *joint));
+            }
+            Fault::Roll(order) => self.roll(order).await?,
         }
         Ok(())
     }
@@ -180,75 +122,219 @@ impl Nemesis<'_> {
     ///
     /// # Errors
     /// If the machine does not do it.
-    pub fn undo(&mut self, fault: &Fault, cluster: &mut Cluster) -> Result<()> {
+    pub fn undo(&mut self, fault: &Fault) -> Result<()> {
         match fault {
-            Fault::Kill(victims) => victims.iter().try_for_each(|n| start(cluster, *n)),
-            Fault::Stop(n) | Fault::Away(n) => start(cluster, *n),
-            Fault::Pause(victims) => victims.iter().try_for_each(|n| go_on(cluster, *n)),
-            Fault::Cut(pairs) => pairs.iter().try_for_each(|(a, b)| self.network.rule(Rule::Drop, *a, *b, false)),
-            Fault::Lossy(pairs) => pairs.iter().try_for_each(|(a, b)| self.network.rule(Rule::Lossy, *a, *b, false)),
-            Fault::Swallow(victims) => {
-                victims.iter().for_each(|n| Network::swallow(cluster, *n, false));
-                Ok(())
+            Fault::Kill(victims) | Fault::PowerCut(victims) => victims.iter().try_for_each(|n| self.start(*n))?,
+            Fault::Stop(n) | Fault::Away(n) => self.start(*n)?,
+            Fault::Pause(victims) => drop(self.pause(victims, false)?),
+            Fault::Links(rule, pairs) => self.network.rule(*rule, pairs, false)?,
+            Fault::Swallow(victims) => victims.iter().for_each(|n| Network::swallow(&self.cluster, *n, false)),
+            Fault::Disk(n, _) => {
+                self.machines[*n].disk.cure()?;
+                self.machines[*n].refuses = false;
+            }
+            Fault::Clock(..) | Fault::Transfers(_) | Fault::Replace { .. } | Fault::Roll(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Lets so much time pass, in which a replacement that is under way goes on.
+    ///
+    /// # Errors
+    /// If a newcomer cannot be started.
+    pub async fn hold(&mut self, time: Duration) -> Result<()> {
+        let until = Instant::now() + time;
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            let _ = tokio::time::timeout(left.min(STEP), std::future::pending::<()>()).await;
+            self.replace(Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    /// Between two misfortunes: starts who ended with a reason, and clears the alarms of disks that were full.
+    ///
+    /// # Errors
+    /// If a member had ended without a reason.
+    pub async fn tend(&mut self) -> Result<()> {
+        self.reap()?;
+        (0..self.machines.len()).try_for_each(|n| self.start(n))?;
+        if self.strokes.full_disks > 0 {
+            let any = rand::random_range(0..self.machines.len());
+            self.strokes.alarms += operator::disarm(&self.cluster, any).await.unwrap_or(0);
+        }
+        Ok(())
+    }
+
+    /// When all misfortunes are undone: finishes the replacement, and waits until everybody answers and no alarm stands.
+    /// How long it took from the last change or start until all answered.
+    ///
+    /// # Errors
+    /// If that takes longer than `bound`, or the replacement does not get on.
+    pub async fn heal(&mut self, bound: Duration) -> Result<Duration> {
+        let (until, mut steps) = (Instant::now() + PATIENCE, tokio::time::interval(STEP));
+        while self.replacement.is_some() {
+            steps.tick().await;
+            self.tend().await?;
+            let refused = self.replace(bound).await?;
+            ensure!(Instant::now() < until, "{:?} does not get on: {refused:?}", self.replacement);
+        }
+        // A failure in the background ends a member when it next writes there, which may be any time from now.
+        for n in 0..self.machines.len() {
+            if self.machines[n].refused {
+                self.stop(n)?;
+            }
+        }
+        self.tend().await?;
+        let took = verdict::lives(&self.cluster, bound).await?;
+        let cleared = crate::cluster::eventually("end of alarms", async || operator::disarm(&self.cluster, 0).await);
+        self.strokes.alarms += cleared.await?;
+        Ok(took)
+    }
+
+    /// No member ends unless it is made to, its disk refuses, or it was removed.
+    ///
+    /// # Errors
+    /// If one did.
+    pub fn reap(&mut self) -> Result<()> {
+        for n in 0..self.machines.len() {
+            let Some(server) = &mut self.cluster.members[n].server else { continue };
+            let Some(status) = server.ended()? else { continue };
+            let log = server.log();
+            ensure!(self.had_reason(n, status), "{} ended by itself ({status})\n{log}", self.cluster.members[n].name);
+            self.cluster.members[n].server = None;
+        }
+        Ok(())
+    }
+
+    /// Ends the members, and leaves what their disks hold where it can be looked at.
+    pub fn keep(&mut self) {
+        self.cluster.members.iter_mut().for_each(|member| member.server = None);
+        self.machines.iter().for_each(|machine| machine.disk.keep());
+    }
+
+    fn had_reason(&mut self, n: usize, status: ExitStatus) -> bool {
+        let of_disk = self.machines[n].refused && status.code().is_some_and(|code| OF_DISKS.contains(&code));
+        self.strokes.stopped_by_disks += usize::from(of_disk);
+        let leaves = self.replacement.as_ref().is_some_and(|one| one.place == n && one.is_leaving(&self.cluster));
+        of_disk || (leaves && (status.code() == Some(REMOVED) || self.cluster.kind == Kind::Etcd))
+    }
+
+    fn start(&mut self, n: usize) -> Result<()> {
+        if self.cluster.members[n].server.is_none() {
+            self.machines[n].refused = self.machines[n].refuses;
+            self.cluster.spawn(n)?;
+        }
+        Ok(())
+    }
+
+    /// Those of them that run.
+    fn pause(&self, victims: &[usize], paused: bool) -> Result<Vec<usize>> {
+        let running = victims.iter().filter_map(|n| Some((*n, self.cluster.members[*n].server.as_ref()?)));
+        running.map(|(n, server)| server.pause(paused).map(|()| n)).collect()
+    }
+
+    fn kill(&mut self, victims: &[usize], leader: Option<usize>) -> Result<()> {
+        // Stopped first, so that the first to die is not missed by the last.
+        let victims = self.pause(victims, true)?;
+        victims.iter().try_for_each(|n| self.cluster.kill(*n))?;
+        self.strokes.kills += victims.len();
+        self.strokes.leaders_killed += usize::from(leader.is_some_and(|leader| victims.contains(&leader)));
+        self.strokes.all_killed += usize::from(victims.len() == self.machines.len());
+        Ok(())
+    }
+
+    /// Asks a member to end, and waits for that.
+    ///
+    /// # Errors
+    /// If it does not, or not well.
+    pub fn stop(&mut self, n: usize) -> Result<()> {
+        let Some(mut server) = self.cluster.members[n].server.take() else { return Ok(()) };
+        let name = self.cluster.members[n].name.clone();
+        server.pause(false)?;
+        let status = server.stop().with_context(|| format!("{name} was asked to end\n{}", server.log()))?;
+        // etcd ends by the signal that it was asked with, and so does a process that has not come so far as to listen for
+        // signals, which it does before it logs its first line.
+        let may_die = server.kind == Kind::Etcd || server.log().is_empty();
+        let as_asked = status.success() || (may_die && status.signal() == Some(Signal::TERM.as_raw()));
+        ensure!(
+            as_asked || self.had_reason(n, status),
+            "{name} ended with {status} when it was asked to\n{}",
+            server.log()
+        );
+        self.strokes.stops += 1;
+        Ok(())
+    }
+
+    fn spoil(&mut self, rule: Rule, pairs: &[(usize, usize)], leader: Option<usize>) -> Result<()> {
+        match rule {
+            Rule::Drop => {
+                self.strokes.partitions += 1;
+                self.strokes.one_way += usize::from(pairs.iter().any(|(from, to)| !pairs.contains(&(*to, *from))));
+                let reaches = |n: usize| (0..self.machines.len()).any(|to| to != n && !pairs.contains(&(n, to)));
+                self.strokes.leaders_cut_off += usize::from(leader.is_some_and(|leader| !reaches(leader)));
+            }
+            Rule::Lossy => self.strokes.lossy += 1,
+            Rule::Double => self.strokes.doubling += 1,
+            // The shaper counts what comes of it.
+            Rule::Delay => {}
+        }
+        self.network.rule(rule, pairs, true)
+    }
+
+    fn ail(&mut self, n: usize, ailment: Ailment) -> Result<()> {
+        let (Some(server), machine) = (&self.cluster.members[n].server, &mut self.machines[n]) else { return Ok(()) };
+        machine.refuses = matches!(ailment, Ailment::Failing { .. } | Ailment::Full);
+        machine.refused |= machine.refuses;
+        match ailment {
+            Ailment::Slow(_) => self.strokes.slow_disks += 1,
+            Ailment::Failing { .. } => self.strokes.failing_disks += 1,
+            Ailment::Full => self.strokes.full_disks += 1,
+            Ailment::Off => {}
+        }
+        machine.disk.ail(ailment, server.pid())
+    }
+
+    /// Until one does not come about.
+    async fn transfer(&mut self, heirs: &[usize], leader: Option<usize>) {
+        let Some(mut leader) = leader else { return };
+        for heir in heirs {
+            if *heir != leader {
+                let Ok(()) = operator::transfer(&self.cluster, leader, *heir).await else { return };
+                self.strokes.transfers += 1;
+                leader = *heir;
             }
         }
     }
 
-    /// Puts everything right.
-    ///
-    /// # Errors
-    /// If the machine does not do it.
-    pub fn heal(&mut self, cluster: &mut Cluster) -> Result<()> {
-        self.network.heal(cluster)?;
-        for n in 0..cluster.members.len() {
-            go_on(cluster, n)?;
-            start(cluster, n)?;
+    async fn roll(&mut self, order: &[usize]) -> Result<()> {
+        for n in order {
+            self.stop(*n)?;
+            let program = &mut self.cluster.members[*n].program;
+            *program = if program.is_some() { None } else { self.previous.clone() };
+            self.strokes.upgrades += usize::from(self.previous.is_some());
+            self.start(*n)?;
+            let _ = tokio::time::timeout(ROLL, verdict::answers(&self.cluster.members[*n].url())).await;
         }
+        self.strokes.rolls += 1;
         Ok(())
     }
-}
 
-fn start(cluster: &mut Cluster, n: usize) -> Result<()> {
-    if cluster.members[n].server.is_none() { cluster.spawn(n) } else { Ok(()) }
-}
-
-fn go_on(cluster: &Cluster, n: usize) -> Result<()> {
-    cluster.members[n].server.as_ref().map_or(Ok(()), |server| server.pause(false))
-}
-
-/// No member ends unless it is made to.
-///
-/// # Errors
-/// If one did.
-pub fn alive(cluster: &mut Cluster) -> Result<()> {
-    for member in &mut cluster.members {
-        if let Some(server) = &mut member.server
-            && let Some(status) = server.ended()?
-        {
-            bail!("{} ended by itself ({status})\n{}", member.name, server.log());
+    /// One step of the replacement, if there is one; why it was not taken.
+    async fn replace(&mut self, patience: Duration) -> Result<Option<anyhow::Error>> {
+        let Some(replacement) = &mut self.replacement else { return Ok(None) };
+        let place = replacement.place;
+        match replacement.step(&mut self.cluster, patience).await {
+            Ok(Step::Again) => {}
+            Ok(Step::Moved) => {
+                self.cluster.members[place].server = None;
+                self.start(place)?;
+            }
+            Ok(Step::Done(changes)) => {
+                self.strokes.member_changes += changes;
+                self.replacement = None;
+            }
+            Err(refused) => return Ok(Some(refused)),
         }
-    }
-    Ok(())
-}
-
-/// How long a fault lasts: mostly shorter than an election, sometimes so long that all know of it.
-pub fn duration(election: Duration, rng: &mut impl Rng) -> Duration {
-    let most = if rng.random_range(0..4) == 0 { election * 4 } else { election * 3 / 2 };
-    Duration::from_millis(rng.random_range(20..u64::try_from(most.as_millis()).expect("short")))
-}
-
-impl Strokes {
-    pub fn add(&mut self, other: Self) {
-        self.kills += other.kills;
-        self.leaders_killed += other.leaders_killed;
-        self.all_killed += other.all_killed;
-        self.away += other.away;
-        self.stops += other.stops;
-        self.pauses += other.pauses;
-        self.leaders_paused += other.leaders_paused;
-        self.partitions += other.partitions;
-        self.one_way += other.one_way;
-        self.leaders_cut_off += other.leaders_cut_off;
-        self.lossy += other.lossy;
+        Ok(None)
     }
 }

@@ -12,6 +12,7 @@
 
 use std::{
     env, fs,
+    io::Write as _,
     net::SocketAddr,
     path::Path,
     process::{Command, ExitStatus, Stdio},
@@ -20,11 +21,13 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::shaper::{self, Shaper};
 use crate::cluster::{Cluster, Place};
 
 /// Namespaces that are made: enough for the largest cluster.
 pub const MOST_MEMBERS: usize = 5;
 /// Any network of ours can have these addresses: nobody else sees them.
+pub(super) const ADDRESSES: [&str; MOST_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// Tells the program that it is inside, and the names' beginning.
@@ -34,7 +37,7 @@ const NAMES: &str = "conclave-chaos-";
 /// Where members live.
 #[derive(Debug)]
 pub enum Network {
-    Namespaces { names: String },
+    Namespaces { names: String, shaper: Option<Shaper> },
     Proxies,
 }
 
@@ -44,10 +47,10 @@ pub enum Rule {
     Drop,
     /// One packet in five is lost.
     Lossy,
-}
-
-fn address(n: usize) -> String {
-    format!("10.97.{}.2", n + 1)
+    /// Each is held back for a time of its own ([`Shaper`]).
+    Delay,
+    /// Every second one comes twice.
+    Double,
 }
 
 fn command(line: &str) -> Command {
@@ -67,15 +70,26 @@ impl Network {
     /// The network that this program was started in.
     #[must_use]
     pub fn of_this_process() -> Self {
-        env::var(INSIDE).map_or(Self::Proxies, |names| Self::Namespaces { names })
+        env::var(INSIDE).map_or(Self::Proxies, |names| Self::Namespaces { names, shaper: Shaper::start().ok() })
+    }
+
+    /// Whether the kernel holds packets back and doubles them.
+    #[must_use]
+    pub fn can_shape(&self) -> bool {
+        let is_taken = |rule| [true, false].into_iter().all(|on| self.rule(rule, &[(0, 1)], on).is_ok());
+        matches!(self, Self::Namespaces { shaper: Some(_), .. }) && is_taken(Rule::Delay) && is_taken(Rule::Double)
+    }
+
+    pub(super) fn take_overtaken(&self) -> usize {
+        if let Self::Namespaces { shaper: Some(shaper), .. } = self { shaper.take_overtaken() } else { 0 }
     }
 
     /// For [`crate::cluster::Layout`].
     #[must_use]
     pub fn places(&self) -> Vec<Place> {
-        let Self::Namespaces { names } = self else { return Vec::new() };
+        let Self::Namespaces { names, .. } = self else { return Vec::new() };
         let place = |n: usize| {
-            let at = |port: u16| -> SocketAddr { format!("{}:{port}", address(n)).parse().expect("an address") };
+            let at = |port: u16| -> SocketAddr { format!("{}:{port}", ADDRESSES[n]).parse().expect("an address") };
             let under = format!("ip netns exec {names}m{}", n + 1);
             let under = under.split(' ').map(str::to_owned).collect();
             Place { client: at(CLIENT_PORT), peer: at(PEER_PORT), under }
@@ -83,15 +97,34 @@ impl Network {
         (0..MOST_MEMBERS).map(place).collect()
     }
 
-    /// Puts a rule on the way, or takes it away again.
+    /// Puts a rule on these ways, all at once, or takes it away again.
     ///
     /// # Errors
     /// If the kernel does not take it.
-    pub fn rule(&self, rule: Rule, from: usize, to: usize, on: bool) -> Result<()> {
+    pub fn rule(&self, rule: Rule, ways: &[(usize, usize)], on: bool) -> Result<()> {
         let Self::Namespaces { .. } = self else { bail!("proxies know no rules") };
-        let (what, lossy) = (if on { "-A" } else { "-D" }, "-m statistic --mode random --probability 0.2");
-        let odds = if rule == Rule::Lossy { lossy } else { "" };
-        run(&format!("iptables -w -t filter {what} FORWARD -s {} -d {} {odds} -j DROP", address(from), address(to)))?;
+        let line = |(from, to): &(usize, usize)| {
+            let (from, to, odds) = (ADDRESSES[*from], ADDRESSES[*to], "-m statistic --mode random --probability");
+            let fate = match rule {
+                Rule::Drop => "-j DROP".to_owned(),
+                Rule::Lossy => format!("{odds} 0.2 -j DROP"),
+                Rule::Delay => format!("-j NFQUEUE --queue-num {}", shaper::QUEUE),
+                Rule::Double => format!("{odds} 0.5 -j TEE --gateway {to}"),
+            };
+            // What is dropped must not be let through by a rule in front.
+            let action = if !on {
+                "-D"
+            } else if fate.ends_with("DROP") {
+                "-I"
+            } else {
+                "-A"
+            };
+            format!("{action} FORWARD -s {from} -d {to} {fate}\n")
+        };
+        let table = format!("*filter\n{}COMMIT\n", ways.iter().map(line).collect::<String>());
+        let mut restore = command("iptables-restore -w --noflush").stdin(Stdio::piped()).spawn()?;
+        restore.stdin.take().expect("piped").write_all(table.as_bytes())?;
+        ensure!(restore.wait()?.success(), "the kernel does not take\n{table}");
         Ok(())
     }
 
@@ -150,7 +183,7 @@ impl Namespaces {
         run(&format!("ip -n {hub} link set lo up"))?;
         for n in 0..members {
             let (member, link) = (format!("{}m{}", made.names, n + 1), format!("m{}", n + 1));
-            let (gateway, address) = (format!("10.97.{}.1", n + 1), address(n));
+            let (gateway, address) = (format!("10.97.{}.1", n + 1), ADDRESSES[n]);
             for line in [
                 format!("ip netns add {member}"),
                 format!("ip -n {hub} link add {link} type veth peer name eth0 netns {member}"),

@@ -20,21 +20,25 @@ pub async fn lives(cluster: &Cluster, bound: Duration) -> Result<Duration> {
     let healed = tokio::time::Instant::now();
     let until = healed + bound;
     for member in &cluster.members {
-        let url = member.url();
-        let read = async {
-            eventually("answer", async || {
-                let range = pb::RangeRequest { key: "alive".into(), ..Default::default() };
-                let answer = async { Ok::<_, anyhow::Error>(Client::connect(&url).await?.kv.range(range).await?) };
-                tokio::time::timeout(Duration::from_secs(1), answer).await??;
-                Ok(())
-            })
-            .await
-        };
         let log = || member.server.as_ref().map(crate::process::Server::log).unwrap_or_default();
-        let answered = tokio::time::timeout_at(until, read).await;
+        let answered = tokio::time::timeout_at(until, answers(&member.url())).await;
         answered.with_context(|| format!("{} answers nothing {bound:?} after the heal\n{}", member.name, log()))??;
     }
     Ok(healed.elapsed())
+}
+
+/// Waits until a member answers a linearizable read.
+///
+/// # Errors
+/// If it does not.
+pub async fn answers(url: &str) -> Result<()> {
+    eventually("answer", async || {
+        let range = pb::RangeRequest { key: "alive".into(), ..Default::default() };
+        let answer = async { Ok::<_, anyhow::Error>(Client::connect(url).await?.kv.range(range).await?) };
+        tokio::time::timeout(Duration::from_secs(1), answer).await??;
+        Ok(())
+    })
+    .await
 }
 
 /// One more write by a client of its own; its revision is the last one.

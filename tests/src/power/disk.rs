@@ -44,7 +44,7 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    fn make(self, image: &Path) -> Result<()> {
+    pub(super) fn make(self, image: &Path) -> Result<()> {
         let image = image.display();
         match self {
             // Tables are written at once: a lazy thread that does it later would commit the journal now and then.
@@ -62,7 +62,7 @@ impl FileSystem {
     }
 }
 
-fn run(line: &str) -> Result<()> {
+pub(super) fn run(line: &str) -> Result<()> {
     let mut words = line.split_whitespace();
     let mut command = Command::new(words.next().expect("a program"));
     let output = command.args(words).stdin(Stdio::null()).output().with_context(|| line.to_owned())?;
@@ -119,7 +119,7 @@ pub fn run_inside() -> Result<ExitStatus> {
     Ok(status)
 }
 
-fn make_image(path: &Path, bytes: u64) -> Result<()> {
+pub(super) fn make_image(path: &Path, bytes: u64) -> Result<()> {
     Ok(File::create_new(path)?.set_len(bytes)?)
 }
 

@@ -22,12 +22,15 @@
 //! member are compared with what is left of them, and a campaign in which no log and no file of the engine had lost
 //! anything fails.
 //!
+//! In a [`guest`] the kernel itself is killed.
+//!
 //! *Not here*: which subset of unsynced sectors survives is the file system's and this kernel's choice; the simulator and
 //! `log_torture` try them all. A device that says that it flushed and did not: no software survives that.
 
 pub mod disk;
 pub mod flood;
 pub mod full;
+pub mod guest;
 
 use std::{
     path::{Path, PathBuf},

@@ -82,6 +82,7 @@ counts! {
     alarms_cleared: "alarms cleared", seldom;
     refused_by_alarms: "writes refused by an alarm", seldom;
     versions_agreed: "versions of the cluster agreed upon", always;
+    levels_agreed: "higher levels agreed upon", seldom;
     downgrades: "downgrades begun", seldom;
     rights_changed: "changes of users and their rights", seldom;
     denied: "requests without the right to them", seldom;
@@ -90,6 +91,10 @@ counts! {
     leases_noted: "notes of what is left of leases", seldom;
     notes_late: "notes that counted no more", rarely;
     pauses: "pauses", always;
+    clock_jumps: "clocks that leapt ahead", seldom;
+    clock_freezes: "clocks that stood still", seldom;
+    upgrades: "starts of a program of a higher level", seldom;
+    rollbacks: "starts of a program of a lower level", seldom;
     slow_disks: "slow disks", always;
     partitions: "partitions", many;
     one_way: "one-way cuts", many;

@@ -78,9 +78,9 @@ struct State {
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// What a reader sees.
-    bytes: Vec<u8>,
-    durable: Vec<u8>,
+    /// What a reader sees. Both are shared until they are written: to copy them for each fork took a quarter of a run.
+    bytes: Arc<Vec<u8>>,
+    durable: Arc<Vec<u8>>,
     /// Versions of each sector since the last sync, oldest first.
     dirty: BTreeMap<usize, Vec<Vec<u8>>>,
 }
@@ -213,10 +213,10 @@ impl SimDisk {
             let newest: Vec<_> = inode.dirty.keys().copied().filter(|sector| stays(sector * SECTOR)).collect();
             kept |= !newest.is_empty();
             lost |= newest.len() < inode.dirty.len();
-            inode.durable.resize(inode.bytes.len(), 0);
+            Arc::make_mut(&mut inode.durable).resize(inode.bytes.len(), 0);
             for sector in newest {
                 let (at, end) = (sector * SECTOR, inode.bytes.len().min((sector + 1) * SECTOR));
-                inode.durable[at..end].copy_from_slice(&inode.bytes[at..end]);
+                Arc::make_mut(&mut inode.durable)[at..end].copy_from_slice(&inode.bytes[at..end]);
                 inode.dirty.remove(&sector);
             }
         }
@@ -235,8 +235,22 @@ impl SimDisk {
     pub fn flip(&self, folder: &str, name: &str, byte: usize, bit: u8) {
         let mut state = self.state();
         let inode = state.folders[folder].names[name];
-        state.inodes[inode].bytes[byte] ^= 1 << bit;
-        state.inodes[inode].durable[byte] ^= 1 << bit;
+        Arc::make_mut(&mut state.inodes[inode].bytes)[byte] ^= 1 << bit;
+        Arc::make_mut(&mut state.inodes[inode].durable)[byte] ^= 1 << bit;
+        state.counts.flips += 1;
+    }
+
+    /// Puts bytes where nobody wrote them.
+    ///
+    /// # Panics
+    /// If there is no such file, or no such place in it.
+    pub fn misdirect(&self, folder: &str, name: &str, at: usize, stray: &[u8]) {
+        let mut state = self.state();
+        let inode = state.folders[folder].names[name];
+        let Inode { bytes, durable, .. } = &mut state.inodes[inode];
+        [bytes, durable]
+            .into_iter()
+            .for_each(|content| Arc::make_mut(content)[at..][..stray.len()].copy_from_slice(stray));
         state.counts.flips += 1;
     }
 
@@ -247,8 +261,8 @@ impl SimDisk {
     pub fn erase(&self, folder: &str, name: &str, from: usize) {
         let mut state = self.state();
         let inode = state.folders[folder].names[name];
-        state.inodes[inode].bytes[from..].fill(0);
-        let durable = &mut state.inodes[inode].durable;
+        Arc::make_mut(&mut state.inodes[inode].bytes)[from..].fill(0);
+        let durable = Arc::make_mut(&mut state.inodes[inode].durable);
         let from = from.min(durable.len());
         durable[from..].fill(0);
         state.counts.flips += 1;
@@ -259,7 +273,7 @@ impl SimDisk {
     pub fn files(&self, folder: &str) -> BTreeMap<String, Vec<u8>> {
         let state = self.state();
         let names = state.folders.get(folder).map(|folder| &folder.names).into_iter().flatten();
-        names.map(|(name, inode)| (name.clone(), state.inodes[*inode].bytes.clone())).collect()
+        names.map(|(name, inode)| (name.clone(), state.inodes[*inode].bytes.to_vec())).collect()
     }
 
     /// Removes a file durably: a disk that lost one.
@@ -280,7 +294,7 @@ impl Inode {
     fn power_off(&mut self, pick: &mut dyn FnMut(usize) -> usize) -> (usize, usize) {
         let (mut kept, mut lost) = (0, 0);
         if self.bytes.len() != self.durable.len() && pick(2) == 1 {
-            self.durable.resize(self.bytes.len(), 0);
+            Arc::make_mut(&mut self.durable).resize(self.bytes.len(), 0);
         }
         for (sector, versions) in std::mem::take(&mut self.dirty) {
             let choice = pick(versions.len() + 1);
@@ -297,7 +311,7 @@ impl Inode {
             // Beyond a length that was lost there is nothing.
             let end = self.durable.len().min(at + version.len());
             if at < end {
-                self.durable[at..end].copy_from_slice(&version[..end - at]);
+                Arc::make_mut(&mut self.durable)[at..end].copy_from_slice(&version[..end - at]);
             }
         }
         self.bytes.clone_from(&self.durable);
@@ -307,9 +321,9 @@ impl Inode {
     fn write(&mut self, offset: usize, buf: &[u8]) {
         let end = offset + buf.len();
         if self.bytes.len() < end {
-            self.bytes.resize(end, 0);
+            Arc::make_mut(&mut self.bytes).resize(end, 0);
         }
-        self.bytes[offset..end].copy_from_slice(buf);
+        Arc::make_mut(&mut self.bytes)[offset..end].copy_from_slice(buf);
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
             let at = sector * SECTOR;
             let version = self.bytes[at..self.bytes.len().min(at + SECTOR)].to_vec();
@@ -318,10 +332,10 @@ impl Inode {
     }
 
     fn sync(&mut self) {
-        self.durable.resize(self.bytes.len(), 0);
+        Arc::make_mut(&mut self.durable).resize(self.bytes.len(), 0);
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             let (at, end) = (sector * SECTOR, self.bytes.len().min((sector + 1) * SECTOR));
-            self.durable[at..end].copy_from_slice(&self.bytes[at..end]);
+            Arc::make_mut(&mut self.durable)[at..end].copy_from_slice(&self.bytes[at..end]);
         }
     }
 }

@@ -105,7 +105,8 @@ impl World {
         }
         let mut leaders = self.members().map(|machine| machine.member.as_ref()?.standing.leader);
         let first = leaders.next()??;
-        leaders.all(|leader| leader == Some(first)).then_some(first)
+        let tells_time = self.machines[Self::place(first)].clock_runs(self.schedule.now_us());
+        (tells_time && leaders.all(|leader| leader == Some(first))).then_some(first)
     }
 
     /// As whoever has applied most knows.

@@ -8,7 +8,7 @@ use conclave_server::{
         LetIn, Staging,
         log::{LogOptions, LogStore},
     },
-    state::State,
+    state::{LEVEL, State},
     types::{ClusterId, LogIndex, MemberId, Term},
 };
 
@@ -66,6 +66,10 @@ pub(super) struct Machine {
     pub(super) scheduled: [bool; Thread::COUNT],
     /// Its clock's rate in thousandths.
     rate: u64,
+    /// From this virtual time on its clock runs, and what it shows until then.
+    clock_from_us: (u64, u64),
+    /// The highest feature level that its program says it understands.
+    pub(super) level: u32,
     next_tick_us: u64,
     pub(super) paused_until_us: u64,
     pub(super) slow_until_us: u64,
@@ -109,6 +113,8 @@ impl Machine {
             doors: None,
             scheduled: [false; Thread::COUNT],
             rate,
+            clock_from_us: (0, 0),
+            level: LEVEL,
             next_tick_us: 0,
             paused_until_us: 0,
             slow_until_us: 0,
@@ -146,7 +152,17 @@ impl Machine {
     }
 
     fn local_us(&self, now_us: u64) -> u64 {
-        now_us * self.rate / 1_000
+        let (from_us, shown_us) = self.clock_from_us;
+        shown_us + now_us.saturating_sub(from_us) * self.rate / 1_000
+    }
+
+    /// Its clock leaps ahead, and then stands still. It is a monotonic one: it never goes back.
+    pub(super) fn set_clock(&mut self, now_us: u64, leap_us: u64, still_us: u64) {
+        self.clock_from_us = (self.clock_from_us.0.max(now_us + still_us), self.local_us(now_us) + leap_us);
+    }
+
+    pub(super) fn clock_runs(&self, now_us: u64) -> bool {
+        now_us >= self.clock_from_us.0
     }
 
     /// What its clock says.
@@ -174,7 +190,8 @@ impl Machine {
 
     /// When the next tick comes, in virtual time.
     pub(super) fn next_tick_at_us(&self) -> u64 {
-        (self.next_tick_us * 1_000).div_ceil(self.rate)
+        let (from_us, shown_us) = self.clock_from_us;
+        from_us + (self.next_tick_us.saturating_sub(shown_us) * 1_000).div_ceil(self.rate)
     }
 
     /// For each time that its log rotted it put one aside.

@@ -93,6 +93,7 @@ pub(super) struct Parts {
     pub(super) staging: Staging<SimFolder>,
     pub(super) applied: LogIndex,
     pub(super) chunk_bytes: usize,
+    pub(super) level: u32,
 }
 
 /// The process died in the middle of a disk call.
@@ -132,7 +133,7 @@ pub(super) struct ApplyTurn {
 
 impl Member {
     pub(super) fn new(parts: Parts) -> Self {
-        let Parts { identity, driver, log, state, engine, staging, applied, chunk_bytes } = parts;
+        let Parts { identity, driver, log, state, engine, staging, applied, chunk_bytes, level } = parts;
         let hub_options = HubOptions {
             catch_up_bytes: 2_000,
             ring_bytes: 3_000,
@@ -150,7 +151,7 @@ impl Member {
             inbox: Inbox::new(256, 4_000),
             keeper: Keeper::new(ELECTION_MS),
             desk: LeaseDesk::default(),
-            chores: chores(identity.member),
+            chores: chores(identity.member, level),
             scarce: false,
             staging,
             installing: None,
@@ -479,9 +480,9 @@ impl Member {
 const DOWNGRADE_CHECK_MS: u64 = 5_000;
 
 /// What the server's member says of itself.
-fn chores(member: MemberId) -> Chores {
+fn chores(member: MemberId, level: u32) -> Chores {
     let publisher = Publisher::new(member, format!("m{member}"), vec![format!("http://m{member}:2379")]);
-    Chores::new(member, publisher, None, DOWNGRADE_CHECK_MS)
+    Chores::new(member, level, publisher, None, DOWNGRADE_CHECK_MS)
 }
 
 fn encode_own(identity: Identity, term: Term, kind: Kind) -> bytes::Bytes {

@@ -21,12 +21,13 @@
 //! A run counts what it met; [`Counts::missing`] names what a campaign should have met and did not.
 //!
 //! # What may be lost
-//! Whatever was not synced, of everybody at once. What was synced (`rot`: a bit, or everything from a record on; `nemesis`:
+//! Whatever was not synced, of everybody at once. What was synced (`rot`: a bit, a misdirected sector, everything from a record on; `nemesis`:
 //! a whole disk) of a minority at a time, and of nobody before all first starts are finished: the others must know what
 //! was promised. A member with a rotten log has to recover; one with an emptied disk has to be turned away for ever.
 //!
 //! # Reading a failure
-//! A failing run prints its last lines and how all members stand (`trace`); the call that it names prints all of it, with
+//! A failing run prints its last lines, how all members stand (`trace`) and a `picture` of its last minute. Then it is cut
+//! down to the misfortunes that it needs (`shrink`); the call that is named prints all of that, with
 //! each message and what was lost. One line an event: look for the entry that the judge names where it `is decided`, and
 //! from there back for who led, what was cut, and who started with what.
 //!
@@ -38,6 +39,7 @@
 pub mod disk;
 pub mod invariants;
 pub mod model;
+pub mod recorded;
 pub mod rights;
 pub mod rot;
 pub mod seen;
@@ -54,6 +56,7 @@ mod machine;
 mod member;
 mod network;
 mod peers;
+mod picture;
 mod start;
 mod trace;
 
@@ -64,11 +67,13 @@ mod holders;
 mod nemesis;
 mod newcomers;
 mod operator;
+mod shrink;
 mod turns;
 mod users;
 mod watcher;
 mod world;
 
 pub use counts::Counts;
-pub use options::Options;
+pub use options::{BACKGROUND, Options};
+pub use shrink::Case;
 pub use world::World;

@@ -7,7 +7,8 @@ use conclave_server::{
     node::{Input, log},
     types::MemberId,
 };
-use rand::RngExt;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 
 use super::{
     disk::Fault,
@@ -54,6 +55,9 @@ enum Kind {
     Return,
     /// A disk with little room.
     Scarce,
+    Clock,
+    /// Another program is started.
+    Level,
 }
 
 impl World {
@@ -61,8 +65,19 @@ impl World {
         if self.healing {
             return;
         }
+        // A stream of its own, so that it is the same whichever others are left out (`shrink`).
+        self.misfortunes += 1;
+        let others = std::mem::replace(&mut self.rng, ChaCha8Rng::seed_from_u64(self.seed));
+        self.rng.set_stream(self.misfortunes);
         let delay = self.calm_us();
         self.schedule.after(delay, Task::Misfortune);
+        if self.only.as_ref().is_none_or(|only| only.contains(&self.misfortunes)) {
+            self.choose();
+        }
+        self.rng = others;
+    }
+
+    fn choose(&mut self) {
         let options = self.options;
         let several = options.members > 1;
         let kinds = [
@@ -80,6 +95,8 @@ impl World {
             (Kind::Transfer, options.transfers && several),
             (Kind::Return, options.changes),
             (Kind::Scarce, options.alarms),
+            (Kind::Clock, options.drift && options.leaps),
+            (Kind::Level, options.levels),
         ];
         let on: Vec<_> = kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect();
         if !on.is_empty() {
@@ -89,8 +106,11 @@ impl World {
     }
 
     fn befall(&mut self, kind: Kind) {
-        let member = self.victim();
+        let (member, number) = (self.victim(), self.misfortunes);
+        self.note(format_args!("misfortune {number}: {kind:?}"));
         match kind {
+            Kind::Clock => self.upset_clock(member),
+            Kind::Level => self.exchange_program(member),
             Kind::Crash => self.crash(member, "crashes"),
             Kind::Blackout => {
                 self.counts.blackouts += 1;
@@ -124,6 +144,30 @@ impl World {
                 self.machines[member].place.scarce_until_us = until;
             }
         }
+    }
+
+    fn upset_clock(&mut self, member: usize) {
+        let (now_us, by_us) = (self.schedule.now_us(), self.rng.random_range(10_000..10_000_000));
+        if self.rng.random() {
+            self.counts.clock_jumps += 1;
+            self.note(format_args!("the clock of m{} leaps by {} ms", member + 1, by_us / 1_000));
+            self.machines[member].set_clock(now_us, by_us, 0);
+        } else {
+            self.counts.clock_freezes += 1;
+            self.note(format_args!("the clock of m{} stands still for {} ms", member + 1, by_us / 1_000));
+            self.machines[member].set_clock(now_us, 0, by_us);
+        }
+    }
+
+    /// An upgrade by one level, or back to what is agreed upon at this moment.
+    fn exchange_program(&mut self, member: usize) {
+        let agreed = self.judge.truth().table().agreed.level;
+        let level = &mut self.machines[member].level;
+        let is_back = *level > agreed && self.rng.random();
+        *level = agreed + u32::from(!is_back);
+        *(if is_back { &mut self.counts.rollbacks } else { &mut self.counts.upgrades }) += 1;
+        let why = format!("is ended, to go on at level {level}");
+        self.crash(member, &why);
     }
 
     /// Any member, the leader more often than others.

@@ -4,6 +4,10 @@
 use conclave_server::snapshot::CHUNK_BYTES;
 use rand::{Rng, RngExt};
 
+/// What goes on all the time beside misfortunes, by the names of [`Options`].
+pub const BACKGROUND: [&str; 10] =
+    ["users", "alarms", "changes", "stalls", "loss", "duplicates", "reorder", "rot", "archives", "log_cuts"];
+
 /// All of it derives from the seed, and is printed with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -30,6 +34,10 @@ pub struct Options {
     pub duplicates: bool,
     pub reorder: bool,
     pub drift: bool,
+    /// Clocks that drift also leap ahead, and stand still while their members run on.
+    pub leaps: bool,
+    /// Members are started again with programs of higher and lower feature levels.
+    pub levels: bool,
     pub transfers: bool,
     /// The logs of a minority lose what was synced.
     pub rot: bool,
@@ -109,7 +117,16 @@ impl Options {
             change_ms: rng.random_range(300..=8_000),
             forgetful: rng.random_bool(0.5),
             users: rng.random_bool(0.3),
+            leaps: rng.random_bool(0.4),
+            levels: rng.random_bool(0.25),
         }
+    }
+
+    /// One of [`BACKGROUND`].
+    pub(super) fn turn_off(&mut self, name: &str) {
+        let Self { users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, .. } = self;
+        let all = [users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts];
+        BACKGROUND.into_iter().zip(all).for_each(|(one, is_on)| *is_on &= one != name);
     }
 
     /// The same cluster when nothing goes wrong any more.
@@ -129,6 +146,8 @@ impl Options {
             loss: false,
             duplicates: false,
             reorder: false,
+            leaps: false,
+            levels: false,
             transfers: false,
             rot: false,
             wipes: false,

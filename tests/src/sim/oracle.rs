@@ -17,7 +17,7 @@ use conclave_server::{
 use prost::Message as _;
 
 use super::{
-    seen::{Outcome, Restored, Seen, digest},
+    seen::{Decided, Outcome, Restored, Seen, digest},
     table::Config,
 };
 
@@ -38,6 +38,34 @@ impl Oracle {
     pub(super) fn apply(&mut self, entry: &LogEntry) -> Applied {
         let mut done = self.state.apply(vec![node::decode(entry.clone())]).expect("members applied it too");
         done.pop().expect("one entry, one outcome")
+    }
+
+    /// The entry that it applied last, as the judge is told of it: with what a member made of it, and
+    /// the changes of the oracle (`twin`), which always gathers them.
+    pub(super) fn decided(
+        &self,
+        entry: &LogEntry,
+        applied: &Applied,
+        twin: &Applied,
+        clocks: Vec<(MemberId, u64)>,
+    ) -> Decided {
+        let slot = super::member::slot(entry);
+        let ours = || node::unwrap_change(&entry.data).expect("it was applied").unwrap_or_default();
+        let changes = match &twin.effects.events {
+            Events::None => Vec::new(),
+            Events::Changes(changes) => changes.to_vec(),
+            Events::TooMany => panic!("requests that are judged are small"),
+        };
+        Decided {
+            slot,
+            data: if slot.change { ours() } else { entry.data.clone() },
+            reply: applied.reply.clone(),
+            revision: applied.revision,
+            changes,
+            config: applied.effects.reconfigured.as_ref().map(|effect| config(&effect.conf_state)),
+            level: version::cluster(&self.state.read_view().view).level,
+            clocks,
+        }
     }
 }
 

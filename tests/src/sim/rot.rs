@@ -3,7 +3,10 @@
 
 use rand::{Rng, RngExt};
 
-use super::{disk::SimDisk, member::FOLDER};
+use super::{
+    disk::{SECTOR, SimDisk},
+    member::FOLDER,
+};
 
 const MAGIC: &[u8] = b"CNCLVLOG";
 /// Places in a segment: its generation, its two marks, its records; and the head of a record.
@@ -21,7 +24,8 @@ fn number(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Damages the newest segment below its mark: one bit, or everything from a record on. False: there is too little.
+/// Damages the newest segment below its mark: one bit, everything from a record on, or a sector that was meant for another
+/// place. False: there is too little.
 pub fn damage(disk: &SimDisk, rng: &mut impl Rng) -> bool {
     let files = disk.files(FOLDER);
     let is_segment =
@@ -43,7 +47,10 @@ pub fn damage(disk: &SimDisk, rng: &mut impl Rng) -> bool {
         return false;
     }
     let record = records[rng.random_range(1..records.len())];
-    if rng.random() {
+    let (sector, stray) = (record / SECTOR * SECTOR, &bytes[rng.random_range(0..end / SECTOR) * SECTOR..][..SECTOR]);
+    if rng.random_ratio(1, 3) && stray[record - sector] != bytes[record] {
+        disk.misdirect(FOLDER, name, sector, stray);
+    } else if rng.random() {
         disk.flip(FOLDER, name, record + RECORD_HEAD, 3);
     } else {
         disk.erase(FOLDER, name, record);

@@ -163,6 +163,8 @@ pub struct Decided {
     pub changes: Vec<Change>,
     /// Of an entry of raft's kind: the configuration that the state made of it.
     pub config: Option<Config>,
+    /// The feature level that the state says is agreed upon behind it.
+    pub level: u32,
     /// Each member's clock, in its own milliseconds.
     pub clocks: Vec<(MemberId, u64)>,
 }

@@ -14,7 +14,7 @@ use conclave_server::{
     },
     peer::{Gate, Greetings, Me},
     snapshot::{Refusal, ToReceiver, ToSender},
-    state::{self, State},
+    state::State,
     types::{ClusterId, LogIndex, MemberId},
 };
 
@@ -161,7 +161,7 @@ impl Prepared {
     pub(super) fn doors(&self, machine: &Machine) -> Result<(Gate<SimFolder>, Greetings), Died> {
         let known = KnownPeers::open(machine.disk.folder(ROOT)).map_err(|_| Died)?;
         let datadir::Identity { cluster, member, incarnation, .. } = self.identity;
-        let me = Me { cluster, member, incarnation, level: state::LEVEL };
+        let me = Me { cluster, member, incarnation, level: machine.level };
         let others = self.members.iter().map(|other| other.id).filter(|other| *other != member);
         let asked = if self.must_greet() { others.collect() } else { BTreeSet::new() };
         let gate = Gate::new(me, self.roster(), self.named.iter().cloned().collect(), known);
@@ -248,7 +248,17 @@ impl Prepared {
         let applied = start.applied;
         let healed = healed.then(|| node::recovered(&all, machine.id, &recovered));
         let identity = Identity { cluster: identity.cluster, member: identity.member, boot: machine.boots };
-        let member = Member::new(Parts { identity, driver, log, state, engine, staging, applied, chunk_bytes });
+        let member = Member::new(Parts {
+            identity,
+            driver,
+            log,
+            state,
+            engine,
+            staging,
+            applied,
+            chunk_bytes,
+            level: machine.level,
+        });
         Ok(StartedMember { member, torn, unfinished, reinstalled, first: is_first, healed, seen })
     }
 }

@@ -182,13 +182,12 @@ impl World {
 impl Drop for World {
     /// A run that fails tells how it came to that.
     fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
-        if !self.trace.is_printed() {
+        if self.trace.is_printed() {
+            println!("{}\n{}", self.picture.show(usize::MAX), self.standing());
+        } else if std::thread::panicking() {
             println!("{:?}", self.options);
             self.trace.print_last();
+            println!("{}\n{}", self.picture.show(2), self.standing());
         }
-        println!("{}", self.standing());
     }
 }

@@ -8,11 +8,8 @@ use conclave_proto::{
 use conclave_server::{
     error::Error,
     members::Member as MemberRecord,
-    node::{
-        self, Identity, Message, MessageKind, Ticket,
-        log::{EntryKind, LogEntry},
-    },
-    state::{Applied, Events, Reply},
+    node::{self, Identity, Message, MessageKind, Ticket, log::LogEntry},
+    state::{Applied, Reply},
     types::{LogIndex, MemberId, Term},
 };
 use prost::Message as _;
@@ -21,10 +18,10 @@ use rand::RngExt;
 use super::{
     member::{ApplyTurn, Died, RaftTurn, slot},
     options::Options,
-    oracle::{ORACLE, config, contents, hashed, outcome},
+    oracle::{ORACLE, contents, hashed, outcome},
     peers::Doors,
     schedule::{Task, Thread},
-    seen::{Answer, Decided, Seen, Started},
+    seen::{Answer, Seen, Started},
     start::{Prepared, StartLine},
     trace,
     world::World,
@@ -403,41 +400,27 @@ impl World {
         if entry.index != self.judge.truth().applied().next() {
             return;
         }
-        let change = entry.kind != EntryKind::Normal;
-        let data = if change {
-            node::unwrap_change(&entry.data).expect("it was applied").unwrap_or_default()
-        } else {
-            entry.data.clone()
-        };
-        self.count_change(&data, applied);
         let twin = self.oracle.apply(entry);
+        let decided = self.oracle.decided(entry, applied, &twin, self.clocks());
+        let (slot, data) = (decided.slot, &decided.data);
+        self.count_change(data, applied);
         let failed = applied.reply.as_ref().err().map(|error| format!(": {error}")).unwrap_or_default();
         self.note(format_args!(
             "entry {} of term {} is decided: {}, revision {}{failed}",
             entry.index,
             entry.term,
-            if change && data.is_empty() { "out of the joint configuration".to_owned() } else { trace::command(&data) },
+            if slot.change && data.is_empty() {
+                "out of the joint configuration".to_owned()
+            } else {
+                trace::command(data)
+            },
             applied.revision
         ));
-        let changes = match &twin.effects.events {
-            Events::None => Vec::new(),
-            Events::Changes(changes) => changes.to_vec(),
-            Events::TooMany => panic!("simulated requests are small"),
-        };
-        let slot = slot(entry);
         self.counts.compactions += u64::from(matches!(applied.reply, Ok(Reply::Compact(_))));
         if let Ok(Reply::Expired(ids)) = &applied.reply {
             self.counts.leases_expired += ids.len() as u64;
         }
-        self.see(&Seen::Decided(Box::new(Decided {
-            slot,
-            data,
-            reply: applied.reply.clone(),
-            revision: applied.revision,
-            changes,
-            config: applied.effects.reconfigured.as_ref().map(|effect| config(&effect.conf_state)),
-            clocks: self.clocks(),
-        })));
+        self.see(&Seen::Decided(Box::new(decided)));
         self.see(&Seen::Applied(ORACLE, slot, outcome(&twin)));
         if self.rng.random_ratio(1, LOOK_ONE_IN) {
             self.counts.on_disk_checks += 1;

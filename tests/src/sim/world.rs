@@ -27,6 +27,7 @@ use super::{
     options::Options,
     oracle::Oracle,
     peers::Connections,
+    picture::Picture,
     schedule::{Schedule, Task, Thread},
     seen::Seen,
     trace::Trace,
@@ -66,6 +67,10 @@ pub struct World {
     pub(super) healing: bool,
     pub(super) counts: Counts,
     pub(super) trace: Trace,
+    pub(super) picture: Picture,
+    /// How many were due so far, and the numbers of those that happen if not all do.
+    pub(super) misfortunes: u64,
+    pub(super) only: Option<Vec<u64>>,
     recorded: Option<Vec<Seen>>,
 }
 
@@ -125,6 +130,9 @@ impl World {
             healing: false,
             counts: Counts::default(),
             trace: Trace::new(trace),
+            picture: Picture::default(),
+            misfortunes: 0,
+            only: None,
             recorded: None,
         };
         world.note(format_args!("seed {seed}: {options:?}"));
@@ -147,7 +155,7 @@ impl World {
         (self.counts, self.trace.hash())
     }
 
-    fn go(&mut self, run_ms: u64) {
+    pub(super) fn go(&mut self, run_ms: u64) {
         self.begin();
         let end_us = run_ms * 1_000;
         while self.schedule.now_us() < end_us {
@@ -198,6 +206,7 @@ impl World {
 
     pub(super) fn carry_out(&mut self, task: Task) {
         self.counts.events += 1;
+        self.draw();
         match task {
             Task::Start(member) => self.start(member),
             Task::Tick { member, life }
@@ -353,6 +362,7 @@ impl World {
 
     fn sum_up(&mut self) {
         self.counts.runs = 1;
+        self.counts.levels_agreed = u64::from(self.judge.truth().table().agreed.level - 1);
         self.counts.virtual_ms = self.schedule.now_us() / 1_000;
         self.counts.decided = self.judge.truth().applied().0;
         for machine in &self.machines {

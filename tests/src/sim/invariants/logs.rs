@@ -53,8 +53,9 @@ impl Logs {
         }
     }
 
-    pub(super) fn of(&self, member: MemberId) -> View {
-        self.0.get(&member).cloned().unwrap_or_default()
+    pub(super) fn of(&self, member: MemberId) -> &View {
+        static EMPTY: View = View { base: (LogIndex(0), Term(0)), slots: Vec::new() };
+        self.0.get(&member).unwrap_or(&EMPTY)
     }
 
     pub(super) fn look(&self, member: MemberId) -> Option<&View> {

@@ -104,6 +104,12 @@ impl Judge {
         Self { truth: Truth::new(), all: all() }
     }
 
+    /// For who cannot say what the members' clocks showed when an entry was decided.
+    #[must_use]
+    pub fn without_clocks() -> Self {
+        Self { truth: Truth::new(), all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect() }
+    }
+
     /// Of these alone.
     #[cfg(test)]
     fn of(family: &str) -> Self {

@@ -8,11 +8,7 @@ use conclave_server::{
     types::{LogIndex, MemberId, Term},
 };
 
-use super::{
-    Invariant, Seen, Truth, Verdict,
-    logs::{Logs, View},
-    must,
-};
+use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
 use crate::sim::seen::{Slot, Started};
 
 #[derive(Default)]
@@ -71,7 +67,7 @@ impl Invariant for LogMatching {
             }
             Seen::Logged(member, slots) => {
                 let Some(first) = slots.first() else { return Ok(()) };
-                let log = self.logs.look(*member).cloned().unwrap_or_else(View::default);
+                let log = self.logs.of(*member);
                 must(first.index <= log.last().next() && first.index > log.base.0, || {
                     format!("m{member} logs entry {} into a log from {} to {}", first.index, log.base.0, log.last())
                 })?;

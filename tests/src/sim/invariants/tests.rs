@@ -467,6 +467,7 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         entry.command = Some(entry::Command { kind: Some(Kind::AgreedLevel(entry::AgreedLevel { level: 2 })) });
         entry.header.get_or_insert_default().proposer_term = agreed.slot.term.0;
         agreed.data = Bytes::from(entry.encode_to_vec());
+        agreed.level = 2;
         agreed.slot.index = agreed.slot.index.next();
         let history: History = history.into_iter().take(place + 1).collect();
         and_then(history, [Seen::Decided(Box::new(agreed))])

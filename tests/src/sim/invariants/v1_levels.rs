@@ -22,7 +22,7 @@ impl Invariant for Levels {
             self.said.insert(MemberId(r.member), r.level);
         }
         let (table, index) = (truth.table(), decided.slot.index);
-        let level = table.agreed.level;
+        let level = decided.level;
         must(level >= self.agreed, || format!("entry {index} takes the level back from {} to {level}", self.agreed))?;
         if level > self.agreed {
             let below = table.config.voters.iter().find(|voter| self.said.get(voter).is_some_and(|one| *one < level));

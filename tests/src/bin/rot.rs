@@ -1,0 +1,43 @@
+//! Damages the files of a real member, one at a time; no answer may be wrong.
+
+use std::{path::PathBuf, time::Instant};
+
+use anyhow::{Result, ensure};
+use clap::Parser;
+use conclave_tests::{
+    ledger::{self, Campaign, Sum},
+    rot::Report,
+};
+
+/// Damages of one member; then another is made.
+const ROUND: usize = 200;
+
+#[derive(Debug, Parser)]
+#[command(about = "Damages each kind of file of a real member in many ways, and judges what it answers")]
+struct Args {
+    #[arg(long, default_value_t = 2 * ROUND)]
+    damages: usize,
+    /// Of the first round; later ones count on. By default another one each time.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
+    #[arg(long)]
+    ledger: Option<PathBuf>,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let (args, began, mut report) = (Args::parse(), Instant::now(), Report::default());
+    let (first, mut runs) = (args.seed.unwrap_or_else(|| rand::random::<u32>().into()), 0);
+    while report.count() < args.damages && report.violations.is_empty() {
+        report.round(first + runs, ROUND.min(args.damages - report.count())).await?;
+        println!("seed {}: {} of {} damages", first + runs, report.count(), args.damages);
+        runs += 1;
+    }
+    println!("{report}");
+    let (disk_faults, violations) = (report.count() as u64, report.violations.len() as u64);
+    let sum = Sum { runs, time: began.elapsed(), disk_faults, violations, ..Sum::default() };
+    ledger::note(args.ledger.as_deref(), Campaign::Rot, &sum)?;
+    ensure!(violations == 0, "again with `make rot SEED={}`", first + runs - 1);
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Holds packets back, each for a time of its own, so that they come late and overtake each other. The kernel hands them
+//! over by NFQUEUE, which most kernels have that lack `netem`.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use nfq::{Queue, Verdict};
+
+/// What rules name.
+pub(super) const QUEUE: u16 = 1;
+/// Up to a heartbeat and more.
+const DELAY: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
+/// How often it is looked for packets while some are held.
+const LOOK: Duration = Duration::from_millis(2);
+
+/// Runs as long as this process. The kernel holds 1,024 packets for it, and drops more.
+#[derive(Debug)]
+pub struct Shaper {
+    overtaken: Arc<AtomicUsize>,
+}
+
+impl Shaper {
+    pub(super) fn start() -> Result<Self> {
+        let mut queue = Queue::open().context("NFQUEUE")?;
+        queue.bind(QUEUE)?;
+        queue.set_copy_range(QUEUE, 0)?;
+        let overtaken = Arc::<AtomicUsize>::default();
+        let counted = Arc::clone(&overtaken);
+        thread::spawn(move || shape(queue, &counted).expect("the kernel's queue stays"));
+        Ok(Self { overtaken })
+    }
+
+    /// Packets that left behind a later one, since this was asked last.
+    pub(super) fn take_overtaken(&self) -> usize {
+        self.overtaken.swap(0, SeqCst)
+    }
+}
+
+fn shape(mut queue: Queue, overtaken: &AtomicUsize) -> io::Result<()> {
+    let (mut held, mut newest) = (BTreeMap::new(), 0);
+    loop {
+        queue.set_nonblocking(!held.is_empty());
+        match queue.recv() {
+            Ok(packet) => {
+                drop(held.insert((Instant::now() + rand::random_range(DELAY), packet.get_packet_id()), packet))
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::park_timeout(LOOK),
+            // The second: a packet that was let go had been dropped with its rule.
+            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+        while let Some(first) = held.first_entry().filter(|first| first.key().0 <= Instant::now()) {
+            let ((_, number), mut packet) = first.remove_entry();
+            overtaken.fetch_add(usize::from(number < newest), SeqCst);
+            newest = newest.max(number);
+            packet.set_verdict(Verdict::Accept);
+            queue.verdict(packet)?;
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! A member under a kernel of its own, which is killed as a whole: user-mode Linux, with ext4 on a block device.
+//!
+//! What that kernel had in its page cache and its journal's running transaction is gone, wherever it stood. This program
+//! is the guest's first process too ([`live`]): it starts the member, looks for what was acknowledged in all lives before,
+//! and writes on. Each acknowledgement goes to the console, and what the host has read there counts ([`campaign`]).
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, File},
+    io::{BufRead, BufReader},
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use conclave_proto::etcdserverpb as pb;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::{
+    Report,
+    disk::{FileSystem, make_image, run},
+};
+use crate::{
+    client::Client,
+    process::{Kind, Options, Server},
+};
+
+/// Tells the program that it is the guest's, and where the host's folder is.
+const GUEST: &str = "CONCLAVE_GUEST";
+/// In that folder: how many writes of each writer were acknowledged.
+const OWED: &str = "owed";
+/// The guest's words begin with these.
+const ACKNOWLEDGED: &str = "acknowledged ";
+const MARKER_LOST: &str = "what was not synced is gone";
+const WRITERS: usize = 8;
+/// Acknowledgements of one life.
+const LIFE: std::ops::Range<usize> = 1..800;
+/// Segments are begun, cut and taken again, and the engine flushes, several times in a life.
+const FLAGS: [&str; 4] = [
+    "--log-segment-bytes=131072",
+    "--max-request-bytes=16384",
+    "--snapshot-count=150",
+    "--snapshot-catchup-entries=50",
+];
+/// For a line: each call of a guest is traced by its kernel, on a machine that may be busy.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A kernel that sees this machine's files, and cannot change them.
+fn kernel(init: &Path) -> Command {
+    let mut kernel = Command::new("linux.uml");
+    kernel.args("mem=1G rootfstype=hostfs rootflags=/ ro con=null con0=null,fd:1 quiet".split(' '));
+    kernel.arg(format!("init={}", init.display())).stdin(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    kernel
+}
+
+/// Whether a program runs in a guest here; some processors are too new for that.
+///
+/// # Errors
+/// Why not.
+pub fn possible() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut echo = kernel("/bin/echo".as_ref());
+    echo.arg(format!("uml_dir={}", folder.path().display())).args(["--", "it", "runs"]);
+    until(echo, |line| line.starts_with("it runs"))
+}
+
+/// Runs a guest, and kills it as soon as it has said enough. `hears` is also told what it said while it was killed.
+fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()> {
+    let mut guest = kernel.stdout(Stdio::piped()).spawn().context("linux.uml")?;
+    let (mut console, (tell, lines)) = (BufReader::new(guest.stdout.take().expect("piped")), mpsc::channel());
+    thread::spawn(move || {
+        let mut line = String::new();
+        // Half a line says nothing.
+        while console.read_line(&mut line).is_ok() && line.ends_with('\n') && tell.send(line.clone()).is_ok() {
+            line.clear();
+        }
+    });
+    let mut heard = std::iter::from_fn(|| lines.recv_timeout(PATIENCE).ok());
+    let mut said = String::new();
+    let is_enough = heard.any(|line| {
+        said += if line.starts_with(ACKNOWLEDGED) { "" } else { &line };
+        hears(&line)
+    });
+    kill_process_group(Pid::from_child(&guest), Signal::KILL)?;
+    guest.wait()?;
+    heard.for_each(|line| _ = hears(&line));
+    ensure!(is_enough, "the guest ended, or says no more:\n{said}");
+    Ok(())
+}
+
+/// Kills a guest so many times, on one disk.
+///
+/// # Errors
+/// If a member does not come back with all that was acknowledged; or if no kill lost anything.
+pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
+    let (folder, mut rng) = (tempfile::tempdir()?, ChaCha8Rng::seed_from_u64(seed));
+    let (at, image) = (folder.path().display(), folder.path().join("image"));
+    make_image(&image, 1 << 30)?;
+    FileSystem::Ext4.make(&image)?;
+    fs::create_dir(folder.path().join("disk"))?;
+    let (mut report, mut owed) = (Report { rounds: 1, all: kills, ..Report::default() }, [0; WRITERS]);
+    for life in 0..=kills {
+        fs::write(folder.path().join(OWED), serde_json::to_vec(&(life, owed))?)?;
+        let mut guest = kernel(&env::current_exe()?);
+        // What the kernel does not know it gives to its first process as variables.
+        guest.args([format!("ubda={at}/image"), format!("uml_dir={at}"), format!("{GUEST}={at}")]);
+        guest
+            .arg("PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+            .arg(format!("CONCLAVE_BIN={}", Kind::Conclave.program()?.display()));
+        // Those of the last life are looked for by nobody.
+        report.flooded = owed.iter().sum();
+        let enough = report.flooded + if life < kills { rng.random_range(LIFE) } else { 1 };
+        let hears = |line: &str| {
+            report.lost.markers += usize::from(line.starts_with(MARKER_LOST));
+            if let Some(Ok([writer, n])) = line.strip_prefix(ACKNOWLEDGED).map(serde_json::from_str::<[usize; 2]>) {
+                owed[writer] = n + 1;
+            }
+            owed.iter().sum::<usize>() >= enough
+        };
+        until(guest, hears).with_context(|| format!("seed {seed}, after {life} kills"))?;
+    }
+    ensure!(report.lost.markers > 0, "no unsynced file was lost: no kernel was killed");
+    Ok(report)
+}
+
+/// The host's folder, if this is a guest.
+#[must_use]
+pub fn inside() -> Option<PathBuf> {
+    env::var_os(GUEST).map(PathBuf::from)
+}
+
+/// One life of the guest.
+///
+/// # Errors
+/// If it ends in any other way than with its kernel.
+pub async fn live(folder: &Path) -> Result<()> {
+    let disk = folder.join("disk");
+    let mount = format!("mount /dev/ubda {}", disk.display());
+    ["mount -t proc proc /proc", "ip link set lo up", &mount].into_iter().try_for_each(run)?;
+    let (life, owed): (usize, [usize; WRITERS]) = serde_json::from_reader(File::open(folder.join(OWED))?)?;
+    if life > 0 && !fs::read(disk.join(format!("marker-{}", life - 1))).is_ok_and(|text| text == b"unsynced") {
+        println!("{MARKER_LOST}");
+    }
+    let addresses = Some(("127.0.0.1:2379".parse()?, "127.0.0.1:2380".parse()?));
+    let (flags, data_dir) = (FLAGS.map(str::to_owned).to_vec(), Some(disk.join("data")));
+    let server = Server::start(Kind::Conclave, &Options { flags, data_dir, addresses, ..Options::default() })?;
+    let mut client = Client::connect(&server.url()).await?;
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let found = client.kv.range(all).await?.into_inner().kvs;
+    let found: BTreeMap<_, _> = found.into_iter().map(|kv| (kv.key, kv.value)).collect();
+    for write in (0..WRITERS).flat_map(|writer| (0..owed[writer]).map(move |n| put(writer, n))) {
+        ensure!(found.get(&write.key) == Some(&write.value), "{:?} was acknowledged, and is lost", write.key);
+    }
+    fs::write(disk.join(format!("marker-{life}")), "unsynced")?;
+    let writers = (0..WRITERS).map(async |writer| {
+        for n in owed[writer].. {
+            client.kv.clone().put(put(writer, n)).await?;
+            println!("{ACKNOWLEDGED}[{writer}, {n}]");
+        }
+        anyhow::Ok(())
+    });
+    futures::future::try_join_all(writers).await.map(drop).with_context(|| server.log())
+}
+
+fn put(writer: usize, n: usize) -> pb::PutRequest {
+    let key = format!("{writer}/{n}");
+    pb::PutRequest { value: Bytes::from(key.repeat(1 + n % 300)), key: key.into(), ..Default::default() }
+}

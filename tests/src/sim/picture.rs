@@ -1,0 +1,75 @@
+//! A run at a glance: a row for each member, a column for each quarter of a second.
+//!
+//! ```text
+//!     |30 s               |35 s
+//! m1  LLLLLLLLllll??--------
+//! m2  ------------?LLLLLLLLL
+//! m3  ---!.....rr-----zzz---
+//! ```
+
+use std::fmt::Write as _;
+
+use super::{start::Prepared, world::World};
+
+const COLUMN_US: u64 = 250_000;
+/// Half a minute in a row, and a time above every fifth second.
+const COLUMNS: usize = 120;
+const MARKED: usize = 20;
+const LEGEND: &str = "L leads, - follows, ? knows no leader; l ~ x the same with a link that is cut\n\
+    z is paused, . is down, ! lost data, r recovers, w waits to be let in";
+
+#[derive(Default)]
+pub(super) struct Picture {
+    columns: usize,
+    /// Of each machine its signs, and how often it had lost something when the last one was drawn.
+    rows: Vec<(String, u64)>,
+}
+
+impl Picture {
+    /// The last `halves` half minutes.
+    pub(super) fn show(&self, halves: usize) -> String {
+        let (mut out, all) = (String::new(), self.columns.div_ceil(COLUMNS));
+        for first in (all.saturating_sub(halves)..all).map(|half| half * COLUMNS) {
+            let columns = first..self.columns.min(first + COLUMNS);
+            let times =
+                columns.clone().step_by(MARKED).map(|column| format!("|{} s", column as u64 * COLUMN_US / 1_000_000));
+            let _ = writeln!(out, "    {}", times.map(|time| format!("{time:MARKED$}")).collect::<String>().trim_end());
+            let rows = (1..).zip(self.rows.iter().map(|(row, _)| row[columns.clone()].trim_end()));
+            for (id, row) in rows.filter(|(_, row)| !row.is_empty()) {
+                let _ = writeln!(out, "m{id:<3}{row}");
+            }
+        }
+        out + LEGEND
+    }
+}
+
+impl World {
+    /// The columns that are due.
+    pub(super) fn draw(&mut self) {
+        while self.picture.columns as u64 * COLUMN_US <= self.schedule.now_us() {
+            self.picture.rows.resize_with(self.machines.len(), || (" ".repeat(self.picture.columns), 0));
+            for (place, machine) in self.machines.iter().enumerate() {
+                let (sign, counts) = (self.sign(place), machine.disk.counts());
+                let losses = counts.lossy + counts.flips + u64::from(machine.wiped);
+                let (row, before) = &mut self.picture.rows[place];
+                row.push(if std::mem::replace(before, losses) == losses { sign } else { '!' });
+            }
+            self.picture.columns += 1;
+        }
+    }
+
+    fn sign(&self, place: usize) -> char {
+        let machine = &self.machines[place];
+        let is_cut = self.network.all_cut().any(|link| link.0 == machine.id || link.1 == machine.id);
+        match &machine.member {
+            None if machine.is_gone() => ' ',
+            None if !machine.is_up() => '.',
+            _ if self.is_paused(place) => 'z',
+            None if machine.prepared.as_ref().is_some_and(Prepared::is_ill) => 'r',
+            None => 'w',
+            Some(member) if member.standing.leading => ['L', 'l'][usize::from(is_cut)],
+            Some(member) if member.standing.leader.is_some() => ['-', '~'][usize::from(is_cut)],
+            Some(_) => ['?', 'x'][usize::from(is_cut)],
+        }
+    }
+}
