@@ -85,7 +85,10 @@ func names(ctx context.Context, client *clientv3.Client) {
 		must(manager.AddEndpoint(ctx, "service/"+s.address, endpoints.Endpoint{Addr: s.address, Metadata: "of " + s.address}))
 	}
 	// Any member may answer, also one that has not heard of both yet.
+	// etcd's proxy repeats such an answer for ever, unless a linearizable read of the same range takes its place.
 	for listed := 0; listed < 2; {
+		_, err := client.Get(ctx, "service/", clientv3.WithPrefix())
+		must(err)
 		all, err := manager.List(ctx)
 		must(err)
 		listed = len(all)
@@ -192,7 +195,8 @@ func leases(ctx context.Context, one, other *clientv3.Client) {
 
 // order has serializable reads of any member, none older than what the client saw.
 func order(ctx context.Context, client *clientv3.Client) {
-	kv := ordering.NewKV(client.KV, ordering.NewOrderViolationSwitchEndpointClosure(client))
+	// It asks again while there is time. The library's own rule gives up after five old answers for each endpoint, in all.
+	kv := ordering.NewKV(client.KV, func(clientv3.Op, clientv3.OpResponse, int64) error { return ctx.Err() })
 	for i := range 100 {
 		value := fmt.Sprint(i)
 		_, err := kv.Put(ctx, "ordered", value)
