@@ -49,12 +49,17 @@ impl OpenError {
     /// Stops this member, which cannot go on without the store that it was to open.
     #[cold]
     pub(super) fn stop(self) -> ! {
-        let cause = match &self {
+        stop(self.cause(), self.to_string())
+    }
+
+    /// One word for machines.
+    #[must_use]
+    pub fn cause(&self) -> &'static str {
+        match self {
             Self::Corrupt(_) => "data-damaged",
             Self::Full(_) => "disk-full",
             Self::Locked(_) | Self::Io(_) => "disk-failed",
-        };
-        stop(cause, self.to_string())
+        }
     }
 
     /// Sorts what RocksDB answered. Its lock is told from other I/O errors by its text: it has no kind of its own.

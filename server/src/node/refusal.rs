@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use rustix::io::Errno;
+
 use super::{datadir::DataDirError, install::InstallFailed, log, recovery::Mismatch, staging::StagingFailed};
 use crate::{engine, failure};
 
@@ -59,14 +61,26 @@ pub const EXIT_IDENTITY: i32 = 78;
 pub const EXIT_REMOVED: i32 = 79;
 
 impl StartError {
-    /// There was no room on the disk, not even the ballast's. Another start may find some.
-    fn is_full(&self) -> bool {
-        match self {
-            Self::DataDir(DataDirError::Failed { source, .. }) => failure::is_full(source.kind()),
-            Self::Log(log::OpenError::Failed(failed)) => failed.is_full(),
-            Self::Engine(engine::OpenError::Full(_)) => true,
-            _ => false,
+    /// What a member that runs ends with for the same trouble with its disk.
+    fn of_disk(&self) -> Option<(i32, &'static str)> {
+        let source = match self {
+            Self::DataDir(DataDirError::Failed { source, .. }) => source,
+            Self::Log(log::OpenError::Failed(failed)) => &failed.source,
+            Self::Staging(failed) | Self::Install(InstallFailed::Failed(failed)) => &failed.source,
+            Self::Log(log::OpenError::Rotten(_))
+            | Self::Install(InstallFailed::Damaged(_))
+            | Self::Mismatch(Mismatch::LogShort { .. } | Mismatch::Hole { .. }) => {
+                return Some((log::EXIT_LOG, "data-damaged"));
+            }
+            Self::Engine(engine::OpenError::Locked(_)) => return None,
+            Self::Engine(error) => return Some((engine::EXIT_STORE, error.cause())),
+            _ => return None,
+        };
+        if failure::is_full(source.kind()) {
+            return Some((log::EXIT_LOG, "disk-full"));
         }
+        // A path that is wrong, or not this user's, is no fault of a disk.
+        (Errno::from_io_error(source) == Some(Errno::IO)).then_some((log::EXIT_LOG, "disk-failed"))
     }
 
     /// The code to end with, and one word for machines.
@@ -89,7 +103,6 @@ impl StartError {
             Self::DataDir(DataDirError::Unfinished { .. } | DataDirError::CorruptUnfinished { .. }) => {
                 (EXIT_IDENTITY, "unfinished")
             }
-            _ if self.is_full() => (log::EXIT_LOG, "disk-full"),
             Self::Level { .. } => (EXIT_IDENTITY, "newer-data"),
             Self::NotInitial(_) | Self::Initial(_) | Self::SameUrls | Self::RequestLimit { .. } => (1, "configuration"),
             Self::DataDir(_)
@@ -99,7 +112,23 @@ impl StartError {
             | Self::Staging(_)
             | Self::Install(_)
             | Self::Recovering(_)
-            | Self::Raft(_) => (1, "start-failed"),
+            | Self::Raft(_) => self.of_disk().unwrap_or((1, "start-failed")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_fails_at_the_start_is_named_as_at_any_other_time() {
+        let exit = |errno: Errno| {
+            let failed = log::LogFailed { action: "sync", file: "the log folder".to_owned(), source: errno.into() };
+            StartError::Log(failed.into()).exit()
+        };
+        let expected = [(75, "disk-failed"), (75, "disk-full"), (1, "start-failed")];
+        assert_eq!([Errno::IO, Errno::NOSPC, Errno::ACCESS].map(exit), expected);
+        assert_eq!(StartError::Engine(engine::OpenError::Corrupt(String::new())).exit(), (74, "data-damaged"));
     }
 }

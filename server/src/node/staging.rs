@@ -40,7 +40,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub struct StagingFailed {
     action: &'static str,
     file: &'static str,
-    source: io::Error,
+    pub(super) source: io::Error,
 }
 
 impl From<StagingFailed> for Failure {
