@@ -157,6 +157,7 @@ errors! {
     SessionStream => InvalidArgument, "conclave: a session's first message must be Open, with a stream above 0, and no other one may";
     PrefixFull => ResourceExhausted, "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
     PrefixBusy => ResourceExhausted, "conclave: more writes than a prefix may have in a second: slow down, or have its quota raised";
+    TooManyLeases => ResourceExhausted, "conclave: there are as many leases as there may be: revoke some, or have --max-leases raised";
     TooManyQuotas => ResourceExhausted, "conclave: there are as many quotas as there may be";
     StreamRevisionFilter => Unimplemented, "RangeStream does not support revision filters";
 }

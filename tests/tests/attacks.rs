@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, PATIENCE},
-    cluster::eventually,
+    cluster::{Cluster, eventually},
     http2::{self, Connection, END_HEADERS},
     pki::{Authority, Wish},
     process::{Kind, Options, Server, free_ports},
@@ -337,6 +337,33 @@ async fn watchers_without_number() -> Result<()> {
     let connection = "conclave: too many watchers on one connection";
     let member = "conclave: too many watchers on this member";
     ensure!(told == ["", "", "", connection, "", "", member, member], "{told:?}");
+    Ok(())
+}
+
+/// By way of any member, also one that has just started.
+#[tokio::test]
+async fn leases_without_number() -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--max-leases=20".to_owned()])?;
+    let (urls, follower) = (cluster.urls(), (cluster.leader().await? + 1) % 3);
+    let grant = async |url: &str, id| {
+        let granted = Client::connect(url).await?.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await;
+        anyhow::Ok(granted.err().map(|status| status.code()))
+    };
+    let full = Some(tonic::Code::ResourceExhausted);
+    for id in 1..=30 {
+        assert_eq!(grant(&urls[0], id).await?, full.filter(|_| id > 20), "lease {id}");
+    }
+    cluster.caught_up().await?;
+    let mut stopped = cluster.members[follower].server.take().context("it runs")?;
+    tokio::task::spawn_blocking(move || stopped.stop()).await??;
+    cluster.start_members(&[follower])?;
+    for url in &urls {
+        assert_eq!(grant(url, 31).await?, full, "{url}");
+    }
+    let mut client = Client::connect(&urls[follower]).await?;
+    ensure!(client.keep_alive(2).await?.ttl > 0);
+    client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await?;
+    assert_eq!((grant(&urls[follower], 31).await?, grant(&urls[follower], 32).await?), (None, full));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     future::{Future, poll_fn},
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
 };
 
@@ -59,6 +59,10 @@ async fn grant_ms(
     caller: Option<Caller>,
     idempotency: Bytes,
 ) -> Result<pb::LeaseGrantResponse, Error> {
+    // Those that are on their way come on top, as many as there may be writes.
+    if api.handle.stats().leases.load(Relaxed) >= api.limits.max_leases {
+        return Err(Error::TooManyLeases);
+    }
     // Chosen here and carried in the command, so that every member grants the same one.
     let id = if id == 0 { choose_id() } else { id };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });

@@ -115,6 +115,8 @@ pub struct Limits {
     /// The same for all that are nested in one, and how deep they may be.
     pub max_txn_all_ops: usize,
     pub max_txn_depth: usize,
+    /// With so many in the cluster none is granted by way of this member.
+    pub max_leases: u64,
     /// As reported by Maintenance.Status; 0 was already replaced by etcd's default, and a negative one is none.
     pub quota_bytes: i64,
     pub election_timeout: Duration,

@@ -296,6 +296,7 @@ flags! {
             "Calls of a connection that may fail for frames that its client should not have sent; then it is sent away.";
         "max-watchers" Number, "100000", Works, "Most watchers of clients at a time; each takes up to 600 bytes.";
         "max-watchers-per-connection" Number, "10000", Works, "Most of them on one connection, over all its streams.";
+        "max-leases" Number, "1000000", Works, "Most leases and sessions of the cluster; the leader has each in memory.";
         "max-txn-all-ops" Number, "10000", Works,
             "Most operations and compares in one transaction, those of nested ones counted; --max-txn-ops is for each.";
         "max-txn-depth" Number, "8", Works, "How deep transactions may be nested.";

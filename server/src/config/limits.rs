@@ -22,6 +22,8 @@ pub struct LimitsConfig {
     /// Watchers: of a member, and of one connection.
     pub watchers: usize,
     pub watchers_per_connection: usize,
+    /// Of the cluster, sessions among them.
+    pub leases: usize,
     /// Operations of a transaction with all that are nested in it, and how deep they are nested.
     pub txn_all_ops: usize,
     pub txn_depth: usize,
@@ -69,6 +71,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         error_resets: count("max-error-resets")?,
         watchers: count("max-watchers")?,
         watchers_per_connection: count("max-watchers-per-connection")?,
+        leases: count("max-leases")?,
         txn_all_ops: count("max-txn-all-ops")?,
         txn_depth: count("max-txn-depth")?,
         reply_bytes: count("max-reply-bytes")?,

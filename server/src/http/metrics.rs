@@ -68,6 +68,7 @@ fn member(text: &mut Text, handle: &Handle) {
     let is_leader = status.leader == Some(status.member);
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
     gauge(RECOVERING.0, RECOVERING.1, 0);
+    gauge("conclave_leases", "Leases and sessions that there are.", handle.stats().leases.load(Relaxed));
     gauge(
         "etcd_server_has_leader",
         "Whether or not a leader exists. 1 is existence, 0 is not.",

@@ -112,6 +112,13 @@ pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Ve
     found
 }
 
+/// How many there are; it walks over all of them.
+#[must_use]
+pub fn count(read: &impl Read) -> u64 {
+    let mut cursor = read.scan(Family::Leases, &[], None);
+    std::iter::from_fn(|| cursor.valid().then(|| cursor.next())).count() as u64
+}
+
 /// All leases, by id.
 #[must_use]
 pub fn all(read: &impl Read) -> Vec<(LeaseId, Grant)> {

@@ -10,7 +10,7 @@
 //! 6. the answers go out, one hand-over and one wake for each runtime. Whatever was answered can be read by anybody.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -32,6 +32,7 @@ use super::{
     thread::{behind, broken, stop_process},
 };
 use crate::{
+    lease,
     snapshot::ArchiveMeta,
     state::{Applied, Committed, Events, LeaseEffect, State},
     types::Term,
@@ -75,7 +76,13 @@ impl<Io: LogIo> ApplyThread<Io> {
         items: Arc<Queue<ApplyItem>>,
         slow_ms: u64,
     ) -> Self {
-        Self { state, staging, shared, items, slow_ms, outcomes: Vec::new(), sorted: Sorted::default() }
+        let thread = Self { state, staging, shared, items, slow_ms, outcomes: Vec::new(), sorted: Sorted::default() };
+        thread.count_leases();
+        thread
+    }
+
+    fn count_leases(&self) {
+        self.shared.stats.leases.store(lease::count(&self.state.read_view().view), Relaxed);
     }
 
     /// Runs until the queue is closed and empty. The queue is bounded by what raft may have uncommitted, and at a start
@@ -180,6 +187,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let (index, revision) = (archive.index.0, now.revision.0);
         tracing::info!(target: "conclave", index, revision, took_ms, "the state is that of another member");
         self.shared.roster.publish(&self.state.read_view().view);
+        self.count_leases();
         self.tell(Vec::new());
     }
 
@@ -219,6 +227,12 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         if !leases.is_empty() {
             let (shared, now_ms) = (&self.shared, self.shared.now_ms());
+            let count = leases.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {
+                LeaseEffect::Granted { .. } => count + 1,
+                LeaseEffect::Revoked { .. } => count.saturating_sub(1),
+                LeaseEffect::Noted { .. } => count,
+            });
+            shared.stats.leases.store(count, Relaxed);
             let noted = leases.iter().any(|effect| matches!(effect, LeaseEffect::Noted { .. }));
             if shared.keeper.follow(leases.into_iter(), now_ms) {
                 shared.events.push(Event::MoreRanOut);

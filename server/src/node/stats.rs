@@ -61,6 +61,8 @@ pub struct Stats {
     pub archives_installed: AtomicU64,
     pub reads_confirmed: AtomicU64,
     pub flushes: Histogram,
+    /// Those that the state has now.
+    pub leases: AtomicU64,
     pub leases_expired: AtomicU64,
     pub messages_dropped: AtomicU64,
     traffic: RwLock<BTreeMap<MemberId, Arc<Traffic>>>,

@@ -146,6 +146,7 @@ impl Services {
             max_request_bytes: config.max_request_bytes,
             max_txn_ops: config.max_txn_ops,
             max_txn_all_ops: config.limits.txn_all_ops,
+            max_leases: config.limits.leases as u64,
             max_txn_depth: config.limits.txn_depth,
             quota_bytes: config.quota_bytes,
             election_timeout: config.election_timeout,

@@ -206,6 +206,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
             max_txn_all_ops: 10_000,
+            max_leases: 1_000_000,
             max_txn_depth: 8,
             quota_bytes: 2 << 30,
             election_timeout: Duration::from_secs(1),
