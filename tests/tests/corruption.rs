@@ -1,7 +1,14 @@
 //! A few damages of each kind of file in each `make test`; `make rot` tries thousands (`conclave_tests::rot`).
 
-use anyhow::{Result, ensure};
-use conclave_tests::rot::{Fate, Report};
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::etcdserverpb as pb;
+use conclave_tests::{
+    client::Client,
+    process::{Kind, Options, Server},
+    rot::{Fate, Report, SHORT_LOG, fill_log},
+};
 
 async fn no_answer_is_wrong(seed: u64) -> Result<()> {
     let mut report = Report::default();
@@ -22,4 +29,30 @@ async fn a_member_whose_log_is_the_only_copy() -> Result<()> {
 #[tokio::test]
 async fn a_member_that_flushed_its_state() -> Result<()> {
     no_answer_is_wrong(2).await
+}
+
+/// RocksDB took the store back to the flush before and removed the tables of the last one; then the member said that its log
+/// does not reach back so far, and that nothing was changed.
+#[tokio::test]
+async fn a_list_of_files_that_lost_its_end_costs_no_table() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (data, flags) = (folder.path().join("data"), SHORT_LOG.map(str::to_owned).to_vec());
+    let options = Options { data_dir: Some(data.clone()), flags, ..Options::default() };
+    let mut server = Server::start(Kind::Conclave, &options)?;
+    let manifest = data.join("kv").join(fs::read_to_string(data.join("kv/CURRENT"))?.trim());
+    let early = fs::read(&manifest)?;
+    let mut client = Client::connect(&server.url()).await?;
+    client.kv.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await?;
+    fill_log(&client, &data).await?;
+    server.kill()?;
+
+    let whole = fs::read(&manifest)?;
+    fs::write(&manifest, early)?;
+    let refused = Server::start(Kind::Conclave, &options).err().context("it started")?.to_string();
+    ensure!(refused.contains("data-damaged") && refused.contains("the raft log begins at"), "{refused}");
+    fs::write(&manifest, whole)?;
+    let server = Server::start(Kind::Conclave, &options)?;
+    let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    ensure!(Client::connect(&server.url()).await?.kv.range(get).await?.into_inner().count == 1);
+    Ok(())
 }

@@ -190,6 +190,13 @@ impl Engine {
         Stores::open_to_look(path, options, notes).map(|stores| Self::of(stores, options))
     }
 
+    /// Whether its folder has tables that its list of files does not name, which [`Engine::open`] would remove: a crash left
+    /// them, or the list lost its end.
+    #[must_use]
+    pub fn has_unlisted_tables(&self) -> bool {
+        matches!(&self.store, Store::Rocks(stores) if stores.current().has_unlisted_tables())
+    }
+
     fn of(stores: Stores, options: &EngineOptions) -> Self {
         Self { store: Store::Rocks(Arc::new(stores)), recent: Arc::new(Recent::new(options.recent_bytes())) }
     }

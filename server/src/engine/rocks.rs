@@ -143,6 +143,12 @@ impl Rocks {
         }
     }
 
+    pub(super) fn has_unlisted_tables(&self) -> bool {
+        let files = std::fs::read_dir(&self.folder.path).into_iter().flatten().flatten();
+        let tables = files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst"));
+        tables.count() > self.db().live_files().map_or(0, |listed| listed.len())
+    }
+
     /// Another store has its place: its folder goes with the last who reads it.
     pub(super) fn retire(&self) {
         self.folder.retired.store(true, Ordering::Relaxed);

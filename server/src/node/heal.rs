@@ -22,6 +22,7 @@
 //! [`log::MAX_ASIDE`]. How long it takes is up to the other members; the process waits for as long as they need.
 
 use std::{
+    path::Path,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
@@ -183,6 +184,29 @@ pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, S
         "the state cannot be opened; it was put aside, and another member's takes its place"
     );
     Ok(open()?)
+}
+
+/// Refuses the start of a member that is alone before its store is opened for writing, if that would destroy what is left.
+///
+/// A list of files that lost its last record looks like a crash in a flush: the store goes back to the flush before, and removes
+/// the tables of the last one. Only the log can tell that it was cut on the word of that flush, and that they are the only copy.
+pub(super) fn spare_the_only_copy(config: &NodeConfig, dir: &DataDir) -> Result<(), Mismatch> {
+    // Whatever else is wrong is said by the opening that follows.
+    let looked = Engine::open_to_look(&dir.kv_dir(), &config.engine, Path::new(""));
+    let Some(engine) = looked.ok().filter(Engine::has_unlisted_tables) else { return Ok(()) };
+    let (identity, known) = (dir.identity(), table(&engine));
+    let members = if known.is_empty() { start::founders(config, identity) } else { known.clone() };
+    // A log may begin behind an archive too, and who was sent one is not alone, whatever its table says.
+    let was_sent_one = std::fs::read_dir(dir.archive_dir()).is_ok_and(|mut files| files.next().is_some());
+    if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
+        return Ok(());
+    }
+    let (applied, _) = State::persisted(&engine);
+    match log::examine(&Arc::new(RealIo::to_look(&dir.log_dir())), identity.incarnation) {
+        _ if known.is_empty() => Err(Mismatch::StateLost),
+        Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
+        _ => Ok(()),
+    }
 }
 
 fn table(engine: &Engine) -> Vec<Member> {

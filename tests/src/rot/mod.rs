@@ -25,6 +25,7 @@ use crate::{
     process::{conclavectl, run_to_end},
 };
 use damage::Damage;
+pub use subject::{SHORT_LOG, fill_log};
 use subject::{Subject, ask, copy};
 
 /// Kinds of files, by a part of their names, and how often each has its turn. `LOG` and `LOCK` are never read.

@@ -14,12 +14,13 @@ use rand::{Rng, RngExt};
 use crate::{
     chaos::watchers,
     client::Client,
+    cluster::eventually,
     growing::Growing,
     process::{Kind, Options, Server},
 };
 
-/// The log has several segments, has been cut, and has taken files again.
-const FLAGS: [&str; 4] =
+/// Flags by which a log soon has several segments, is cut, and takes files again.
+pub const SHORT_LOG: [&str; 4] =
     ["--log-segment-bytes=65536", "--max-request-bytes=16384", "--snapshot-count=400", "--snapshot-catchup-entries=50"];
 /// Writes of each of its lives.
 const WRITES: usize = 250;
@@ -29,7 +30,7 @@ const LEASE: i64 = 7;
 /// The only member of a cluster, which does not run: what it loses nobody gives back, so nothing hides a wrong answer.
 pub(super) struct Subject {
     growing: Growing,
-    /// Its data folder with a `backup` in it, and the same two lives before.
+    /// Its data folder with a `backup` in it, and the same as it was in an earlier life.
     pub(super) sound: PathBuf,
     pub(super) earlier: PathBuf,
     /// What it said before anything was damaged.
@@ -39,7 +40,7 @@ pub(super) struct Subject {
 impl Subject {
     /// `killed`: its last writes are in the log alone. Otherwise it was stopped, and flushed its state.
     pub(super) async fn make(killed: bool, rng: &mut impl Rng) -> Result<Self> {
-        let mut growing = Growing::begin(Kind::Conclave, &FLAGS)?;
+        let mut growing = Growing::begin(Kind::Conclave, &SHORT_LOG)?;
         let data = growing.members[0].data_dir.clone();
         let (sound, earlier) = (data.with_extension("sound"), data.with_extension("earlier"));
         // So that it knows a peer.
@@ -49,15 +50,24 @@ impl Subject {
         growing.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
         growing.ctl(0, &["role", "add", "reader"])?;
         growing.ctl(0, &["role", "grant-permission", "reader", "read", "key/", "--prefix"])?;
-        for life in 0..4 {
+        for life in 0..3 {
             write(&mut growing.client(0).await?, life == 1, rng).await?;
+            if life == 2 {
+                // A flush that the list of files ends with, on whose word the log is cut.
+                fill_log(&growing.client(0).await?, &data).await?;
+            }
             let mut server = growing.members[0].server.take().context("it runs")?;
             // Beside this runtime, which has connections to close that the member waits for.
-            let end = move || anyhow::Ok((killed && life == 3) || server.stop()?.success());
-            ensure!(tokio::task::spawn_blocking(end).await??, "the member did not end well");
-            if life == 1 {
-                copy(&data, &earlier)?;
-            }
+            ensure!(
+                tokio::task::spawn_blocking(move || server.stop()).await??.success(),
+                "the member did not end well"
+            );
+            copy(&data, if life < 2 { &earlier } else { &sound })?;
+            growing.start(0)?;
+        }
+        if killed {
+            write(&mut growing.client(0).await?, false, rng).await?;
+            growing.kill(0)?;
             // A start marks all that it finds as durable. What no mark names yet is not told from a torn tail, by design.
             growing.start(0)?;
         }
@@ -66,7 +76,9 @@ impl Subject {
         let backup = data.with_extension("backup");
         growing.ctl(0, &["snapshot", "save", &backup.display().to_string()])?;
         growing.kill(0)?;
-        copy(&data, &sound)?;
+        if killed {
+            copy(&data, &sound)?;
+        }
         fs::rename(backup, sound.join("backup"))?;
         Ok(Self { growing, sound, earlier, answers })
     }
@@ -101,6 +113,29 @@ async fn write(client: &mut Client, compacts: bool, rng: &mut impl Rng) -> Resul
         }
     }
     Ok(())
+}
+
+/// Writes entries that change no key until the segments that the log has now are cut, and their files are gone or taken again.
+///
+/// # Errors
+/// If that does not come about.
+pub async fn fill_log(client: &Client, data: &Path) -> Result<()> {
+    let heads = || -> Result<Vec<Vec<u8>>> {
+        let files = fs::read_dir(data.join("log"))?.filter_map(|file| fs::read(file.ok()?.path()).ok());
+        Ok(files.filter(|bytes| bytes.starts_with(b"CNCLVLOG")).map(|bytes| bytes[..64].to_vec()).collect())
+    };
+    let (before, kv) = (heads()?, &client.kv);
+    eventually("cut of the log", async || {
+        for _ in 0..20 {
+            kv.clone()
+                .delete_range(pb::DeleteRangeRequest { key: vec![b'x'; 400].into(), ..Default::default() })
+                .await?;
+        }
+        let now = heads()?;
+        ensure!(!before.iter().any(|head| now.contains(head)), "a segment is still there");
+        Ok(())
+    })
+    .await
 }
 
 /// Reads every table of the state. Each answer is added as it comes, so that those in front of an error can be judged.
