@@ -16,7 +16,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, event::EventType};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{
     Api,
@@ -36,11 +39,18 @@ const MAX_RELEASED: usize = 1_024;
 /// How long a line is followed when nobody waits any more: two who take turns need not begin anew each time.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// With so many waiting by way of one runtime a line does not run empty while places gather, and for how long they do
+/// (`docs/decisions/030-handing-on-a-lock.md`).
+const CROWD: usize = 3;
+const GATHER: Duration = Duration::from_millis(1);
+
 /// See the top of this file.
 #[derive(Default)]
 pub(super) struct Lines {
     followed: RefCell<BTreeMap<Bytes, Rc<Followed>>>,
     keys: Cell<usize>,
+    /// Until when places gather, if some do.
+    gathering: Cell<Option<Instant>>,
 }
 
 type Tell = oneshot::Sender<Result<Turn, Error>>;
@@ -111,6 +121,17 @@ impl Lines {
         tell(at_once);
         let _here = Here { followed: &followed, seat };
         told.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// Who has just handed a lock on and goes to the end of a crowd is in no hurry: it waits for others who do, so that one
+    /// write of the log serves them all, and none stands between two holders.
+    pub(super) async fn gather(&self, prefix: &[u8]) {
+        if self.followed.borrow().get(prefix).is_some_and(|line| line.0.borrow().waiters() >= CROWD) {
+            let until = self.gathering.get().unwrap_or_else(|| Instant::now() + GATHER);
+            self.gathering.set(Some(until));
+            tokio::time::sleep_until(until).await;
+            self.gathering.set(None);
+        }
     }
 
     /// Whether that of a name is followed.

@@ -90,7 +90,12 @@ impl Entry {
     }
 
     pub(super) async fn ask(&self, api: &Api, who: &Metadata) -> Result<Entered, Error> {
-        let reply = commit(api, who, self.txn.clone(), self.once.clone(), &self.left).await?;
+        let caller = hand_on(api, who, &self.txn, &self.left).await?;
+        if !self.left.is_empty() && self.left.iter().all(|left| left.answered && left.key.starts_with(&self.prefix)) {
+            api.lines.gather(&self.prefix).await;
+        }
+        let answer = api.handle.propose_for(caller, command::Kind::Txn(self.txn.clone()), self.once.clone()).await?;
+        let reply = headed!(api, answer, Txn);
         let header = reply.header.unwrap_or_default();
         let alone = Enter::was_alone(&reply);
         let found = reply.responses.into_iter().find_map(ranged).and_then(|range| range.kvs.into_iter().next());
@@ -135,7 +140,7 @@ impl Place {
             success: ops([Request::RequestPut(put)]),
             failure: Vec::new(),
         };
-        let reply = commit(api, who, txn, Bytes::new(), &[]).await?;
+        let reply = commit(api, who, txn, &[]).await?;
         if reply.succeeded { Ok(reply.header.unwrap_or_default()) } else { Err(Error::ElectionNotLeader) }
     }
 
@@ -144,9 +149,7 @@ impl Place {
     pub(super) async fn leave(&self, api: &Api, who: &Metadata) {
         let mut held = vec![created_at(&self.key, self.revision)];
         held.extend(self.taken.map(|taken| is(&self.key, CompareTarget::Version, TargetUnion::Version(taken))));
-        if let Err(error) =
-            patiently(async || commit(api, who, delete_if(&self.key, held.clone()), Bytes::new(), &[]).await).await
-        {
+        if let Err(error) = patiently(async || commit(api, who, delete_if(&self.key, held.clone()), &[]).await).await {
             tracing::debug!(%error, "a place in a line stays until its lease ends");
         }
     }
@@ -160,12 +163,12 @@ pub(super) async fn resign(
     revision: Revision,
 ) -> Result<pb::ResponseHeader, Error> {
     let txn = delete_if(key, vec![created_at(key, revision)]);
-    Ok(commit(api, who, txn, Bytes::new(), &[]).await?.header.unwrap_or_default())
+    Ok(commit(api, who, txn, &[]).await?.header.unwrap_or_default())
 }
 
 /// Gives a place back. It succeeded if the place was still there.
 pub(super) async fn release(api: &Api, who: &Metadata, left: &ReleaseRequest) -> Result<pb::TxnResponse, Error> {
-    commit(api, who, leave(left), Bytes::new(), slice::from_ref(left)).await
+    commit(api, who, leave(left), slice::from_ref(left)).await
 }
 
 /// Who stands first in the line of a name.
@@ -227,27 +230,33 @@ pub(super) async fn lease_or_new(api: &Api, who: &Metadata, lease: i64) -> Resul
     if lease == 0 { lease::grant_any(api, who, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
 }
 
-/// Proposes a write by which these places are given back, among other things. If all that a holder wrote was answered, then who waits by
-/// way of this member need not wait until that is done.
+/// Proposes a write by which these places are given back, among other things.
 async fn commit(
     api: &Api,
     who: &Metadata,
     txn: pb::TxnRequest,
-    once: Bytes,
     left: &[ReleaseRequest],
 ) -> Result<pb::TxnResponse, Error> {
-    let caller = permit(api, who, &txn).await?;
-    for left in left.iter().filter(|left| left.answered) {
-        api.followers.release(&left.key, Revision(left.token));
-    }
-    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), once).await?;
+    let caller = hand_on(api, who, &txn, left).await?;
+    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
     Ok(headed!(api, answer, Txn))
 }
 
-async fn permit(api: &Api, who: &Metadata, txn: &pb::TxnRequest) -> Result<Option<Caller>, Error> {
+/// In whose name such a write may be proposed. If all that a holder wrote was answered, then who waits by way of this member
+/// need not wait until it is done.
+async fn hand_on(
+    api: &Api,
+    who: &Metadata,
+    txn: &pb::TxnRequest,
+    left: &[ReleaseRequest],
+) -> Result<Option<Caller>, Error> {
     state::check_txn(txn, api.limits.max_txn_ops)?;
     api.check_size(txn.encoded_len())?;
-    api.permit(who, &state::Request::Txn(txn)).await
+    let caller = api.permit(who, &state::Request::Txn(txn)).await?;
+    for left in left.iter().filter(|left| left.answered) {
+        api.followers.release(&left.key, Revision(left.token));
+    }
+    Ok(caller)
 }
 
 /// Asks again while what is in the way may pass: who waits in a line has time.

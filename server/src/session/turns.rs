@@ -75,6 +75,12 @@ impl<W> Turns<W> {
         self.waiting.is_empty()
     }
 
+    /// How many wait by way of this runtime.
+    #[must_use]
+    pub fn waiters(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// The whole line, as of a revision, with the revisions that made its keys.
     pub fn read(&mut self, places: impl IntoIterator<Item = (Bytes, Revision)>, at: Revision) -> Vec<(W, Turn)> {
         self.line = Line::default();
