@@ -43,6 +43,9 @@ use crate::{
 /// does not wait long for its answer.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
+/// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
+/// ten seconds otherwise.
+const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) enum ApplyItem {
@@ -161,18 +164,21 @@ impl<Io: LogIo> ApplyThread<Io> {
         let before = self.state.read_view().position;
         let mut install = Install::new(&mut lock(&self.staging), archive);
         let (staging, state) = (&self.staging, &mut self.state);
-        behind("install", || {
-            // Others write to the same disk.
-            let mut pace = Pace::new(1.0);
-            loop {
-                // Whoever receives takes the lock too, so it is not held for more than a step.
-                match install.step(&mut lock(staging), state) {
-                    Ok(false) => pace.rest(false),
-                    Ok(true) => break,
-                    Err(failed) => stop_process(failed),
+        // Whoever receives takes the lock too, so it is not held for more than a step.
+        let mut step = || install.step(&mut lock(staging), state).unwrap_or_else(|failed| stop_process(failed));
+        let mut is_done = step();
+        while !is_done && began.elapsed() < INSTALL_AT_ONCE {
+            is_done = step();
+        }
+        if !is_done {
+            behind("install", || {
+                // Others write to the same disk.
+                let mut pace = Pace::new(1.0);
+                while !step() {
+                    pace.rest(false);
                 }
-            }
-        });
+            });
+        }
         let now = self.state.read_view().position;
         if now.revision > before.revision {
             // Nobody was told what happened in between: who watches reads it from the new change log, or hears that it
