@@ -190,11 +190,16 @@ impl Engine {
         Stores::open_to_look(path, options, notes).map(|stores| Self::of(stores, options))
     }
 
-    /// Whether its folder has tables that its list of files does not name, which [`Engine::open`] would remove: a crash left
-    /// them, or the list lost its end.
-    #[must_use]
-    pub fn has_unlisted_tables(&self) -> bool {
-        matches!(&self.store, Store::Rocks(stores) if stores.current().has_unlisted_tables())
+    /// How many tables its folder has that its list of files does not name, which [`Engine::open`] would remove: a crash left
+    /// them, or the list lost its end. For a store that is only looked at.
+    ///
+    /// # Errors
+    /// If one that the list names is not there in its size. An opening looks at the first few only.
+    pub fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        match &self.store {
+            Store::Rocks(stores) => stores.current().unlisted_tables(),
+            Store::Memory(_) => Ok(0),
+        }
     }
 
     fn of(stores: Stores, options: &EngineOptions) -> Self {

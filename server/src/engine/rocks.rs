@@ -143,10 +143,27 @@ impl Rocks {
         }
     }
 
-    pub(super) fn has_unlisted_tables(&self) -> bool {
-        let files = std::fs::read_dir(&self.folder.path).into_iter().flatten().flatten();
-        let tables = files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst"));
-        tables.count() > self.db().live_files().map_or(0, |listed| listed.len())
+    pub(super) fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        let path = &self.folder.path;
+        let listed = self.db().live_files().map_err(|error| OpenError::new(path, &error))?;
+        for table in &listed {
+            let file = path.join(table.name.trim_start_matches('/'));
+            match std::fs::metadata(&file) {
+                Ok(found) if found.len() == table.size as u64 => {}
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(OpenError::io(&file, &error)),
+                _ => {
+                    return Err(OpenError::corrupt(
+                        &file,
+                        format!("the table is missing, or not of {} bytes", table.size),
+                    ));
+                }
+            }
+        }
+        let files = std::fs::read_dir(path).map_err(|error| OpenError::io(path, &error))?.flatten();
+        Ok(files
+            .filter(|file| file.file_name().to_string_lossy().ends_with(".sst"))
+            .count()
+            .saturating_sub(listed.len()))
     }
 
     /// Another store has its place: its folder goes with the last who reads it.

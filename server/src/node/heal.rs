@@ -166,7 +166,13 @@ pub(super) fn diagnose(
 /// The store; an empty one where it cannot be opened and others hold all of it. What then follows finds the state lost.
 pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, StartError> {
     let open = || Engine::open(&dir.kv_dir(), &config.engine);
-    let error = match open() {
+    // What keeps it from being looked at is said by the opening.
+    let looked = Engine::open_to_look(&dir.kv_dir(), &config.engine, Path::new("")).ok();
+    let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
+    if let (Some(looked), Ok(1..)) = (looked, &unlisted) {
+        spare_the_only_copy(config, dir, &looked)?;
+    }
+    let error = match unlisted.and_then(|_| open()) {
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };
@@ -190,18 +196,15 @@ pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, S
 ///
 /// A list of files that lost its last record looks like a crash in a flush: the store goes back to the flush before, and removes
 /// the tables of the last one. Only the log can tell that it was cut on the word of that flush, and that they are the only copy.
-pub(super) fn spare_the_only_copy(config: &NodeConfig, dir: &DataDir) -> Result<(), Mismatch> {
-    // Whatever else is wrong is said by the opening that follows.
-    let looked = Engine::open_to_look(&dir.kv_dir(), &config.engine, Path::new(""));
-    let Some(engine) = looked.ok().filter(Engine::has_unlisted_tables) else { return Ok(()) };
-    let (identity, known) = (dir.identity(), table(&engine));
+fn spare_the_only_copy(config: &NodeConfig, dir: &DataDir, engine: &Engine) -> Result<(), Mismatch> {
+    let (identity, known) = (dir.identity(), table(engine));
     let members = if known.is_empty() { start::founders(config, identity) } else { known.clone() };
     // A log may begin behind an archive too, and who was sent one is not alone, whatever its table says.
     let was_sent_one = std::fs::read_dir(dir.archive_dir()).is_ok_and(|mut files| files.next().is_some());
     if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
         return Ok(());
     }
-    let (applied, _) = State::persisted(&engine);
+    let (applied, _) = State::persisted(engine);
     match log::examine(&Arc::new(RealIo::to_look(&dir.log_dir())), identity.incarnation) {
         _ if known.is_empty() => Err(Mismatch::StateLost),
         Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),

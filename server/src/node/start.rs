@@ -244,7 +244,6 @@ impl Opening {
             return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
         };
         space::make_room_for_start(dir.path());
-        heal::spare_the_only_copy(&config, &dir)?;
         let engine = heal::open_state(&config, &dir)?;
         let mut state = State::open(engine.clone());
         check_level(&state)?;

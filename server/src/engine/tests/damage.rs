@@ -223,3 +223,18 @@ fn a_folder_that_cannot_be_made_says_so() {
     let error = Engine::open(&file.join("kv"), &small()).err().expect("a file is no folder");
     assert!(matches!(&error, OpenError::Io(text) if text.contains("file/kv")), "{error}");
 }
+
+#[test]
+fn a_table_that_is_gone_is_noticed_before_it_is_read() {
+    let folder = tempfile::tempdir().unwrap();
+    write_store(folder.path());
+    let table = folder.path().join(files(folder.path(), |name| name.ends_with(".sst")).pop().unwrap());
+    let looked = Engine::open_to_look(folder.path(), &small(), Path::new("")).unwrap();
+    let unlisted = looked.unlisted_tables().unwrap();
+    fs::copy(&table, folder.path().join("999999.sst")).unwrap();
+    assert_eq!(looked.unlisted_tables().unwrap(), unlisted + 1);
+    fs::write(&table, "short").unwrap();
+    assert!(matches!(looked.unlisted_tables(), Err(OpenError::Corrupt(_))));
+    fs::remove_file(&table).unwrap();
+    assert!(matches!(looked.unlisted_tables(), Err(OpenError::Corrupt(_))));
+}
