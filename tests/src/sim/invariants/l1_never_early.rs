@@ -1,8 +1,10 @@
 //! L1: a lease is not expired before its TTL has passed since the last renewal that was answered (or since its grant), on
-//! the clock of the leader that expired it. If the stream broke by which the holder of a session was heard of, it may end sooner.
+//! the clock of the leader that expired it; up to a note of what was left, on that of the leader that made the note.
+//! If the stream broke by which the holder of a session was heard of, it may end sooner.
 
 use std::collections::BTreeMap;
 
+use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_server::{
     state::Reply,
     types::{LeaseId, LogIndex, MemberId},
@@ -21,6 +23,8 @@ struct Lease {
     since: Clocks,
     /// Told since then: so much is left, from then on.
     hastened: Option<(u64, Clocks)>,
+    /// By which leaders it was noted what is left of it, and when.
+    notes: Vec<(MemberId, Clocks)>,
     expired: Option<(MemberId, LogIndex, Clocks)>,
 }
 
@@ -34,9 +38,21 @@ fn is_before(one: &Clocks, other: &Clocks) -> bool {
     one.iter().all(|(member, at)| *at < reading(other, *member))
 }
 
-fn in_time(lease: LeaseId, ttl_ms: i64, since: &Clocks, expired: &(MemberId, LogIndex, Clocks)) -> Verdict {
+fn in_time(
+    lease: LeaseId,
+    ttl_ms: i64,
+    since: &Clocks,
+    notes: &[(MemberId, Clocks)],
+    expired: &(MemberId, LogIndex, Clocks),
+) -> Verdict {
     let (leader, index, at) = expired;
-    let lived = reading(at, *leader).saturating_sub(reading(since, *leader));
+    // The most that had gone by at each note; a leader goes on from whichever it knew.
+    let (mut gone, mut lived) = (vec![(0, since)], 0);
+    let later = notes.iter().filter(|(_, at)| since.iter().all(|(member, then)| reading(at, *member) >= *then));
+    for (by, at) in later.map(|(by, at)| (*by, at)).chain([(*leader, at)]) {
+        lived = gone.iter().map(|(ms, from)| ms + reading(at, by).saturating_sub(reading(from, by))).fold(0, u64::max);
+        gone.push((lived, at));
+    }
     must(lived >= u64::try_from(ttl_ms).unwrap_or(0), || {
         format!("lease {lease} is expired by entry {index} after {lived} ms on the clock of m{leader}, of {ttl_ms}")
     })
@@ -50,7 +66,7 @@ impl Invariant for NeverEarly {
                 match &lease.expired {
                     // It was expired while the renewal was under way. A grant may have come behind that.
                     Some(expired) if reading(&expired.2, expired.0) >= reading(&renewed.called, expired.0) => {
-                        in_time(renewed.lease, renewed.ttl_ms, &renewed.called, expired)?;
+                        in_time(renewed.lease, renewed.ttl_ms, &renewed.called, &lease.notes, expired)?;
                     }
                     Some(_) => {}
                     None => {
@@ -71,17 +87,28 @@ impl Invariant for NeverEarly {
             Seen::Decided(decided) => {
                 if let Ok(Reply::LeaseGrant(grant)) = &decided.reply {
                     let (ttl_ms, since) = (grant.ttl * 1_000, decided.clocks.clone());
-                    self.leases.insert(LeaseId(grant.id), Lease { ttl_ms, since, hastened: None, expired: None });
+                    self.leases.insert(
+                        LeaseId(grant.id),
+                        Lease { ttl_ms, since, hastened: None, notes: Vec::new(), expired: None },
+                    );
                 }
-                let Ok(Reply::Expired(ids)) = &decided.reply else { return Ok(()) };
                 let entry = truth.at(decided.slot.index).and_then(|known| known.entry.as_ref());
                 let leader = entry.and_then(|entry| entry.header.as_ref()?.request_id).map_or(0, |id| id.member);
+                if let Some(Kind::LeaseCheckpoint(noted)) =
+                    entry.and_then(|entry| entry.command.as_ref()?.kind.as_ref())
+                {
+                    for left in &noted.leases {
+                        let note = (MemberId(leader), decided.clocks.clone());
+                        self.leases.entry(LeaseId(left.id)).and_modify(|lease| lease.notes.push(note));
+                    }
+                }
+                let Ok(Reply::Expired(ids)) = &decided.reply else { return Ok(()) };
                 let expired = (MemberId(leader), decided.slot.index, decided.clocks.clone());
                 for id in ids {
                     let Some(lease) = self.leases.get_mut(id) else { continue };
-                    let by_time = in_time(*id, lease.ttl_ms, &lease.since, &expired);
+                    let by_time = in_time(*id, lease.ttl_ms, &lease.since, &lease.notes, &expired);
                     if let (Err(early), Some((left_ms, called))) = (&by_time, &lease.hastened) {
-                        in_time(*id, i64::try_from(*left_ms).unwrap_or(i64::MAX), called, &expired)
+                        in_time(*id, i64::try_from(*left_ms).unwrap_or(i64::MAX), called, &lease.notes, &expired)
                             .map_err(|why| format!("{early}; and {why}"))?;
                     } else {
                         by_time?;
