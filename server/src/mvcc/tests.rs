@@ -484,3 +484,16 @@ fn ranges_are_parsed_as_etcd_spells_them() {
     assert!(parse(b"\0", b"\0").contains(b"\0") && parse(b"b", b"\0").contains(b"\xff\xff"));
     assert!(parse(b"a", b"").contains(b"a") && !parse(b"a", b"").contains(b"a\0"));
 }
+
+#[test]
+fn a_single_revision_that_is_gone_is_not_taken_for_an_empty_one() {
+    let mut visit = |_, _, _: &[u8]| std::ops::ControlFlow::Continue(());
+    assert!(super::feed::walk(&Engine::memory().view(), Revision(2), Revision(2), &mut visit).is_err());
+}
+
+#[test]
+fn a_number_of_65_bits_is_refused() {
+    let with_lease = |last| [&[1, 2, 2, 0, 1][..], &[0xff; 9], &[last]].concat();
+    let read = [1, 3].map(|last| super::value::Stored::try_decode(&with_lease(last)).map(|stored| stored.lease.0));
+    assert_eq!(read, [Some(-1), None]);
+}

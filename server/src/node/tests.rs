@@ -20,6 +20,8 @@ mod folder;
 #[cfg(test)]
 mod lanes;
 #[cfg(test)]
+mod leading;
+#[cfg(test)]
 mod mailboxes;
 #[cfg(test)]
 mod random;
@@ -33,3 +35,5 @@ mod schedules;
 mod scripts;
 #[cfg(test)]
 mod threads;
+#[cfg(test)]
+mod waiting;

@@ -124,6 +124,9 @@ fn merged_batches_keep_what_counts() {
     assert_eq!((first.ready, first.hard_state), (3, Some(state(2, 1, 1))));
     first.merge(batch(4, state(3, 0, 1), vec![entry(1, 3, 1)]));
     assert_eq!(first.entries.len(), 1);
+    let reset = Some((LogIndex(50), Term(3)));
+    first.merge(LogBatch { reset, ..batch(5, state(3, 0, 50), vec![entry(51, 3, 1)]) });
+    assert_eq!((first.reset, first.entries), (reset, vec![entry(51, 3, 1)]));
 }
 
 /// What version 0.1 wrote must stay readable for ever: a log with each kind of record and both places of each slot.
@@ -196,4 +199,48 @@ fn marks_take_turns() {
         assert_eq!(after.iter().max(), before.iter().max().map(|counter| counter + 1).as_ref());
         assert_eq!(after.iter().min(), before.iter().max());
     }
+}
+
+/// A log of three entries below its mark, of which the second has rotted since.
+fn rotten(dir: &std::path::Path) -> LogStore<RealIo> {
+    let (mut store, _) = open(dir);
+    let _ = store.persist(&batch(1, state(1, 3, 0), (1..=3).map(|n| entry(n, 1, 100)).collect())).unwrap();
+    store.write_mark().unwrap();
+    for file in std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()) {
+        let mut bytes = std::fs::read(&file).unwrap();
+        if let Some(at) = bytes.windows(100).position(|data| data == [2; 100]) {
+            bytes[at + 50] ^= 1;
+            std::fs::write(file, bytes).unwrap();
+        }
+    }
+    store
+}
+
+#[test]
+fn rot_is_named_by_who_reads_and_by_who_opens() {
+    let dir = tempfile::tempdir().unwrap();
+    let read = rotten(dir.path()).reader().read(LogIndex(1), LogIndex(4), u64::MAX);
+    assert!(matches!(read, Err(ReadError::Rotten(_))), "{read:?}");
+    assert!(matches!(LogStore::open(RealIo::new(dir.path()), SMALL), Err(OpenError::Rotten(_))));
+}
+
+#[test]
+fn what_is_put_aside_is_what_was_found() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(rotten(dir.path()));
+    let read = |name: &String| std::fs::read(dir.path().join(name)).unwrap();
+    let found: Vec<_> = RealIo::new(dir.path()).list().unwrap().iter().map(read).collect();
+    let aside = renew(RealIo::new(dir.path()), SMALL, (LogIndex(9), Term(1)), Term(1)).unwrap();
+    assert!(aside.len() >= 2 && aside.iter().all(|name| found.contains(&read(name))), "{aside:?}");
+}
+
+#[test]
+fn a_log_that_lost_files_is_not_begun_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = |must_exist| LogStore::open(RealIo::new(dir.path()), LogOptions { must_exist, ..SMALL });
+    assert!(matches!(opened(true), Err(OpenError::Missing)));
+    let _ = opened(false).unwrap().0.persist(&batch(1, state(1, 3, 0), vec![entry(1, 1, 10)])).unwrap();
+    std::fs::remove_file(dir.path().join(hard_state::FILE)).unwrap();
+    assert!(opened(false).is_err(), "its vote is forgotten");
+    assert!(matches!(segment::Header::decode(b"short"), segment::HeaderRead::None));
 }

@@ -2,6 +2,7 @@
 //! enumerated in `archive_torture` of the test crate.
 
 use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{MemberRemove, command::Kind};
 
 use super::group::{Group, MemoryIo};
 use crate::{
@@ -70,6 +71,7 @@ fn chunks_become_a_staged_archive_that_stays_until_it_is_let_go() {
     assert_eq!(staging.staged(), Some(&meta), "another archive's end is none of its business");
     // A process that starts again finds it, and may be sent it again, or another one.
     let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
+    again.discard_applied(LogIndex(9)).unwrap();
     assert_eq!(again.staged(), Some(&meta));
     assert_eq!(again.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Staged);
     let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
@@ -77,6 +79,18 @@ fn chunks_become_a_staged_archive_that_stays_until_it_is_let_go() {
     assert_eq!(names(&io), ["partial"]);
     staging = Staging::open(io.clone(), ClusterId(7)).unwrap();
     assert_eq!(staging.staged(), None);
+}
+
+#[test]
+fn a_start_removes_an_archive_that_was_put_in() {
+    let (io, mut archive) = (MemoryIo::default(), archive(10));
+    let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
+    let (session, _) = staging.begin(archive.meta(), Term(3), LogIndex(4)).unwrap();
+    for chunk in chunks(&mut archive) {
+        staging.chunk(session, &chunk).unwrap();
+    }
+    Staging::open(io.clone(), CLUSTER).unwrap().discard_applied(LogIndex(10)).unwrap();
+    assert!(names(&io).is_empty());
 }
 
 #[test]
@@ -205,7 +219,7 @@ fn a_membership_that_raft_would_not_bear_is_ignored() {
     let term = group.running(3).driver.standing().term;
     // Garbage; no voters; a voter twice; a learner that is a voter too; a member of number 0; one that leaves by itself.
     let bad: [&[u8]; 6] =
-        [b"\xff\xff", b"", b"\x08\x01\x08\x03\x08\x03", b"\x08\x03\x10\x03", b"\x08\x03\x08\x00", b"\x08\x03\x28\x01"];
+        [b"\xff\xff", b"", b"\x08\x03\x08\x01\x08\x03", b"\x08\x03\x10\x03", b"\x08\x03\x08\x00", b"\x08\x03\x28\x01"];
     for conf_state in bad {
         let meta = ArchiveMeta { conf_state: Bytes::copy_from_slice(conf_state), ..meta(50, term) };
         let message = snapshot_message(MemberId(1), MemberId(3), term, &meta);
@@ -225,6 +239,7 @@ fn the_log_behind_a_delivered_archive_stays_until_its_follower_is_level() {
     let delivered = || {
         let archives = Archives::default();
         let meta = archives.open(MemberId(3), CLUSTER, &state.published(), 0).unwrap();
+        assert_eq!(archives.open(MemberId(3), CLUSTER, &state.published(), 0), None, "it has one");
         let mut outgoing = archives.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
         assert!(archives.look(&leads(20), &[], 50).is_empty());
         assert_eq!(archives.hear(&mut outgoing, ToSender::Staged, 100), Heard::Over(true));
@@ -251,4 +266,22 @@ fn the_log_behind_a_delivered_archive_stays_until_its_follower_is_level() {
     let archives = delivered();
     assert!(archives.look(&Standing::default(), &[(MemberId(3), LogIndex(11))], 200).is_empty());
     assert_eq!(archives.lowest(), None, "only a leader sends it entries");
+}
+
+#[test]
+fn a_change_that_is_applied_behind_a_later_archive_is_no_news_for_raft() {
+    let mut group = group();
+    group.change(1, Kind::MemberRemove(MemberRemove { id: 2, strict: false }));
+    while !group.network.is_empty() {
+        group.deliver(0);
+        (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
+    }
+    assert_eq!(group.running(3).to_apply.len(), 1);
+    let term = group.running(3).driver.standing().term;
+    let conf_state = core::first_conf_state(&[1, 3, 4].map(MemberId)).into();
+    let message = snapshot_message(MemberId(1), MemberId(3), term, &ArchiveMeta { conf_state, ..meta(50, term) });
+    let effects = group.running(3).driver.drive(0, [Input::ArchiveStaged(message)]);
+    assert!(matches!(effects.archive, Some(Verdict::Accepted(_))));
+    // The driver asserts that raft and the state agree upon each change that it passes on.
+    group.apply(3, 1);
 }

@@ -69,7 +69,14 @@ fn what_would_break_an_assertion_is_refused() {
     };
     let large = LogEntry { data: Bytes::from(vec![0; (32 << 20) + 1]), ..entry(5, 1) };
     let conf_change = LogEntry { kind: EntryKind::ConfChange, ..entry(0, 0) };
+    let proposal = |number, data| {
+        let proposal =
+            Message { entries: vec![LogEntry { data, ..entry(0, 0) }], ..message(MessageKind::Propose, 2, 1, 1) };
+        proposal.with(Aside::Forward(Forward { life: 1, number }))
+    };
     let refused = [
+        ("an end of proposals", proposal(u64::MAX, put("last", Default::default()))),
+        ("an empty proposal", proposal(1, Bytes::new())),
         ("from itself", message(MessageKind::AppendResponse, 1, 1, 1)),
         ("from nobody", message(MessageKind::RequestVote, 0, 2, 1)),
         ("from a stranger", message(MessageKind::HeartbeatResponse, 9, 1, 1)),

@@ -302,3 +302,19 @@ fn a_leader_that_cannot_prove_itself_answers_nobody() {
     assert_eq!((member, ticket, lease.granted_ms), (MemberId(1), Ticket(1 << 8), TTL_MS));
     assert!(group.running(1).driver.standing().commit > LogIndex(1));
 }
+
+/// The next leader would count from the note, and so from before the renewal.
+#[test]
+fn a_renewal_waits_until_what_was_noted_is_taken_back() {
+    let mut world = World::new(1);
+    world.note(LeaseId(1), Some(900));
+    world.group.tick(1, 199);
+    world.group.settle();
+    let ask = LeaseAsk { ticket: Ticket(1 << 8), id: LeaseId(1), wish: LeaseWish::Renew { stream: 0 } };
+    world.group.drive(1, vec![Input::AskLeases(vec![ask])]);
+    world.group.settle();
+    assert_eq!(world.group.told, []);
+    world.expire(1);
+    world.group.settle();
+    assert!(matches!(world.group.told[..], [(_, _, Some(_))]), "{:?}", world.group.told);
+}

@@ -1,10 +1,13 @@
 //! What a start makes of the log and the state that it finds.
 
 use crate::{
+    engine::Engine,
     node::{
         log::{HardState, Recovered},
+        recovering::Remains,
         recovery::{Mismatch, StateFacts, fit, may_bootstrap},
     },
+    state::State,
     types::{LogIndex, MemberId, Term},
 };
 
@@ -32,6 +35,15 @@ fn term_one(index: LogIndex) -> Option<Term> {
 
 fn commit(log: &Recovered, applied: u64) -> Result<u64, Mismatch> {
     fit(log, term_one, state(applied)).map(|start| start.hard_state.commit.0)
+}
+
+#[test]
+fn a_state_that_is_whole_outlives_its_log() {
+    let mut state = State::open(Engine::memory());
+    state.bootstrap(&[], vec![8, 1]);
+    let left =
+        |stateless| Remains::of(MemberId(1), Vec::new(), HardState::default(), &state, stateless).unwrap().applied;
+    assert_eq!((left(false), left(true)), (Some(state.applied()), None));
 }
 
 #[test]

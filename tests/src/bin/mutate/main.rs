@@ -62,10 +62,11 @@ fn main() -> Result<()> {
         if !name.contains(&args.only) || !crc32c::crc32c(name.as_bytes()).is_multiple_of(args.one_in) {
             continue;
         }
-        let is_killed = is_killed(number, &trials, &copy, Duration::from_secs(args.patience))?;
+        let is_explained = explained.lines().any(|known| known == name);
+        let is_killed = !is_explained && is_killed(number, &trials, &copy, Duration::from_secs(args.patience))?;
         let (_, tried, killed) = counts.iter_mut().find(|(room, ..)| name.starts_with(room)).context("a room")?;
         (*tried, *killed) = (*tried + 1, *killed + usize::from(is_killed));
-        if !is_killed && !explained.lines().any(|known| known == name) {
+        if !is_killed && !is_explained {
             let met = trials.iter().filter(|trial| trial.meets.contains(&number)).count();
             println!("survives, at line {line}, met by {met} tests:\n{name}");
             unexplained += 1;

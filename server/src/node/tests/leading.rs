@@ -1,0 +1,104 @@
+//! What a leader knows of the others, and what it may do by that.
+
+use conclave_proto::conclave::raft::v1::{AgreedLevel, Downgrade, command::Kind};
+
+use super::group::{Group, put};
+use crate::{
+    engine::{Batch, Engine},
+    members::{self, Joined, Member},
+    node::{
+        Input, Ticket,
+        advice::{MemberProgress, Survey},
+        drive::Proposal,
+        versions::Versions,
+    },
+    types::{LogIndex, MemberId},
+    version::{self, Able, Agreed, ETCD},
+};
+
+#[test]
+fn the_log_is_kept_for_a_follower_that_was_heard_of() {
+    let mut group = Group::led();
+    group.stop(3);
+    group.propose(1, &["d", "e"]);
+    group.settle();
+    let leader = &group.running(1).driver;
+    assert_eq!((leader.needed_from(1_000), leader.needed_from(120_000)), (Some(LogIndex(5)), None));
+}
+
+#[test]
+fn a_heartbeat_says_what_is_committed() {
+    let mut group = Group::led();
+    group.propose(1, &["d"]);
+    while group.running(1).driver.standing().commit < LogIndex(5) {
+        (0..group.network.len()).for_each(|_| drop(group.deliver(0)));
+        (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
+    }
+    group.network.clear();
+    assert_eq!(group.running(2).driver.standing().commit, LogIndex(4));
+    group.tick(1, 10);
+    (0..group.network.len()).for_each(|_| drop(group.deliver(0)));
+    assert_eq!(group.running(2).driver.standing().commit, LogIndex(5));
+}
+
+#[test]
+fn no_lease_runs_out_before_all_of_earlier_leaders_is_applied() {
+    let mut group = Group::led();
+    group.drive(1, vec![Input::TransferLeader(MemberId(2))]);
+    while !group.network.is_empty() {
+        group.deliver(0);
+        (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
+    }
+    let driver = &group.running(2).driver;
+    assert!(driver.standing().leading && driver.standing().term_committed && !driver.has_applied_what_was_left());
+    group.settle();
+    assert!(group.running(2).driver.has_applied_what_was_left());
+}
+
+#[test]
+fn a_proposal_that_gathers_says_until_when() {
+    let mut group = Group::led();
+    group.propose(1, &["d"]);
+    let proposal = Proposal { ticket: Ticket(99), data: put("e", Default::default()) };
+    let driver = &mut group.running(1).driver;
+    let effects = driver.drive(0, [Input::Propose(vec![proposal])]);
+    assert!(effects.persist.is_none());
+    assert!(driver.drive(effects.again_ms.unwrap(), []).persist.is_some());
+}
+
+#[test]
+fn one_of_two_may_be_removed_and_not_stopped() {
+    let voter = |id| MemberProgress {
+        id: MemberId(id),
+        voter: true,
+        leaving: false,
+        matched: LogIndex(0),
+        alive: true,
+        ready: true,
+    };
+    let two = Survey { members: vec![voter(1), voter(2)], ..Survey::default() };
+    assert!(two.can_remove(MemberId(2)).against.is_none() && two.can_stop(MemberId(2)).against.is_some());
+}
+
+#[test]
+fn versions_are_decided_by_what_each_member_said() {
+    let decided = |level, downgrade, downgrade_check_ms| {
+        let engine = Engine::memory();
+        let mut batch = Batch::new(engine.view());
+        for id in [1, 2].map(MemberId) {
+            let (name, peer_urls, client_urls) = Default::default();
+            members::put(
+                &mut batch,
+                &Member { id, name, peer_urls, client_urls, learner: false, joined: Joined::Founder },
+            );
+        }
+        version::put_member(&mut batch, MemberId(2), Able { level, serves: ETCD });
+        version::put_cluster(&mut batch, &Agreed { level: 1, cluster: Some(ETCD.minor()), downgrade });
+        engine.write(batch);
+        Versions::new(MemberId(1), 3, downgrade_check_ms).decide(0, &engine.view())
+    };
+    assert_eq!(decided(1, None, 1), None);
+    assert_eq!(decided(2, None, 1), Some(Kind::AgreedLevel(AgreedLevel { level: 2 })));
+    assert_eq!(decided(1, Some(ETCD.minor()), 1), Some(Kind::Downgrade(Downgrade::default())));
+    assert_eq!(decided(1, Some(ETCD.minor()), 0), None, "nobody looks whether it is done");
+}

@@ -1,0 +1,141 @@
+//! Whatever waits in this room has a bound and an end, and is told of either.
+
+use std::{sync::Arc, thread, time::Duration};
+
+use bytes::Bytes;
+
+use crate::{
+    auth::{Issued, Tokens},
+    engine::Engine,
+    error::Error,
+    node::{
+        Message, MessageKind, Ticket, Transport,
+        catch_up::{Backlog, Followers},
+        changes::Changes,
+        core::Standing,
+        drive::{ConfirmedReads, Proposal},
+        keeper::Keeper,
+        log::{EntryKind, LogEntry},
+        queue::{Queue, Taken},
+        reads::Reads,
+        roster::Roster,
+        shared::{Identity, Shared, Sorted},
+    },
+    state::State,
+    types::{ClusterId, LogIndex, MemberId, Term},
+    watch::Inbox,
+};
+
+/// Of a member that found five entries in its log, and has applied none.
+fn shared() -> Shared {
+    Shared::new(
+        Identity { cluster: ClusterId(1), member: MemberId(1), boot: 1 },
+        State::open(Engine::memory()).published(),
+        Arc::new(Inbox::new(1, 1)),
+        Keeper::new(1_000),
+        &Transport::new(LogIndex(5), Roster::default()),
+        (None, 1),
+        (Tokens::new(u64::MAX), LogIndex(5)),
+    )
+}
+
+#[test]
+fn a_read_waits_until_its_index_is_applied() {
+    let shared = shared();
+    for index in [3, 5] {
+        let reads = ConfirmedReads { index: LogIndex(index), tickets: vec![Ticket(index)] };
+        shared.confirm_reads(reads, &mut Sorted::default());
+    }
+    let let_go = [2, 3, 4, 9, 10].map(|index| {
+        let mut ready = Vec::new();
+        shared.set_applied(LogIndex(index), &mut ready);
+        ready.into_iter().map(|(ticket, _)| ticket.0).collect::<Vec<_>>()
+    });
+    assert_eq!(let_go, [vec![], vec![3], vec![], vec![5], vec![]]);
+}
+
+#[test]
+fn other_threads_learn_what_waits_in_the_log() {
+    let shared = shared();
+    shared.publish_standing(Standing { commit: LogIndex(4), ..Standing::default() }, None);
+    assert_eq!(shared.apply_trails_by(), 4);
+    for needed in [Some(LogIndex(2)), None] {
+        shared.set_needed_from(needed);
+        assert_eq!(shared.needed_from(), needed);
+    }
+}
+
+#[test]
+fn a_token_of_an_earlier_life_does_not_begin_anew_when_the_log_is_applied() {
+    let shared = shared();
+    let known = [5, 6].map(|number| {
+        let (hash, index) = ([number; _], LogIndex(number.into()));
+        shared.add_token(Issued { hash, user: "anna".to_owned(), revision: 1, index });
+        shared.use_token(&hash, index).is_some()
+    });
+    assert_eq!(known, [false, true]);
+}
+
+#[test]
+fn a_read_that_no_leader_confirms_lapses() {
+    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
+    reads.add(0, vec![Ticket(1)]);
+    reads.add(1, vec![Ticket(2)]);
+    assert!(reads.begin(1, false, &mut lapsed).is_some() && lapsed.is_empty());
+    let context = reads.begin(7_000, false, &mut lapsed).unwrap().into();
+    assert_eq!((lapsed, reads.len()), (vec![Ticket(1)], 1));
+    assert_eq!(reads.confirmed(&context, LogIndex(3)), Some((LogIndex(3), vec![Ticket(2)])));
+}
+
+#[test]
+fn a_change_is_not_made_when_its_client_has_given_up() {
+    let (mut changes, mut rejected) = (Changes::new(7_000), Vec::new());
+    for number in 0..65 {
+        changes.add(number, Proposal { ticket: Ticket(number), data: Bytes::new() }, &mut rejected);
+    }
+    assert_eq!(changes.next(7_000, &mut rejected).unwrap().ticket, Ticket(1));
+    assert_eq!(rejected, [(Ticket(64), Error::RequestTooManyRequests), (Ticket(0), Error::ContextDeadlineExceeded)]);
+}
+
+#[test]
+fn appends_that_were_taken_make_room_for_others() {
+    let entry = LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: vec![0; 4 << 20].into() };
+    let append =
+        Message { entries: vec![entry], ..Message::new(MessageKind::Append, MemberId(1), MemberId(2), Term(1)) };
+    let mut backlog = Backlog::default();
+    for _ in 0..2 {
+        (0..6).for_each(|_| backlog.put(append.clone()));
+        assert_eq!(std::iter::from_fn(|| backlog.next()).count(), 4);
+    }
+}
+
+#[test]
+fn a_crowd_of_senders_is_not_remembered() {
+    let mut followers = Followers::default();
+    let all = || (1..=100).map(|id| (MemberId(id), LogIndex(id)));
+    all().for_each(|(member, _)| followers.heard(member, 0));
+    assert_eq!(followers.alive(all(), 0).count(), 64);
+    followers.heard(MemberId(7), 100_000);
+    assert_eq!(followers.needed_from(all(), 120_000), Some(LogIndex(8)));
+}
+
+#[test]
+fn what_is_offered_at_once_wakes_who_sleeps() {
+    let (there, back) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
+    let echo = thread::spawn({
+        let (there, back, mut items) = (Arc::clone(&there), Arc::clone(&back), Vec::new());
+        move || {
+            while there.take(&mut items, None) == Taken::Some {
+                back.push(std::mem::take(&mut items));
+            }
+        }
+    });
+    for _ in 0..1_000 {
+        assert_eq!(there.offer_all([1, 2, 3], 2), 2);
+        let mut echoed = Vec::new();
+        back.take(&mut echoed, Some(Duration::from_secs(30)));
+        assert_eq!(echoed, [[1, 2]]);
+    }
+    there.close();
+    echo.join().unwrap();
+}
