@@ -2,7 +2,7 @@
 # install), honours CARGO_TARGET_DIR, and may be run from anywhere with `make -C`.
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test verify sim mutants fuzz chaos power lab lint bench catchup changes availability locks apiserver scale release format
+.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks apiserver scale release format
 
 help: ## What can be done here
 	@echo 'Conclave: a coordination service that speaks the etcd v3 API.'
@@ -26,11 +26,17 @@ test: ## Everything that a newcomer should see pass (a few minutes)
 verify: ## The long proofs: lint, licences, simulation, crash points, 100,000 operations against etcd
 	@scripts/verify.sh
 
-sim: ## The simulator: SEED=17 replays one seed with its trace; without SEED, a hundred fresh ones
+sim: ## The simulator: SEED=17 replays one seed with its trace and its picture; otherwise a hundred fresh ones, or MINUTES=60
 	@scripts/sim.sh
 
 mutants: ## Put known defects back one by one: the simulator, or a test, must find each of them
 	@scripts/mutants.sh
+
+mutate: ## Change conditions and statements of the core rooms mechanically: ONE_IN=20 of some thousands; tests must notice
+	@scripts/proof.sh mutate $(if $(ONE_IN),--one-in $(ONE_IN))
+
+sanitize: ## The rooms that have threads under the thread and the address sanitizer
+	@scripts/sanitize.sh
 
 fuzz: ## Each decoder against libFuzzer: SECONDS=60 for each, TARGET=log for one, KEEP=1 to keep what was found
 	@scripts/fuzz.sh $(SECONDS)
@@ -38,11 +44,14 @@ fuzz: ## Each decoder against libFuzzer: SECONDS=60 for each, TARGET=log for one
 lint: ## Formatting, clippy without a warning, rules of the house
 	@scripts/lint.sh
 
-chaos: ## Real members under kills, pauses and partitions: KILLS=500, or SEED and MEMBERS of a failing run
+chaos: ## Real members under faults of processes, networks, disks and clocks: MINUTES=3, or SEED and MEMBERS of a failing run
 	@scripts/chaos.sh
 
 power: ## Real members on disks of their own whose power is cut: ROUNDS=20, or SEED of a failing run
 	@scripts/power.sh
+
+rot: ## Damage each kind of file of a real member, DAMAGES=5000 times: no answer may be wrong
+	@scripts/proof.sh rot $(if $(DAMAGES),--damages $(DAMAGES)) $(if $(SEED),--seed $(SEED))
 
 lab: ## A real Kubernetes of three nodes on this machine, and the operator's trials in it
 	@scripts/charts.sh
@@ -56,6 +65,9 @@ catchup: ## A member that comes back a million entries behind, or behind a cut l
 
 changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup of 1 GiB: what clients feel of each
 	@scripts/measure.sh changes
+
+leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it
+	@scripts/measure.sh leases --check
 
 availability: ## Members killed, moved, cut off, with a slow disk: what clients feel of each, beside what they may feel
 	@scripts/measure.sh availability

@@ -6,6 +6,7 @@
 #   scripts/setup.sh oracle   Go, for the real etcd that tests compare with
 #   scripts/setup.sh deny     cargo-deny
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
+#   scripts/setup.sh sanitize the source of Rust's standard library, which is built again with the sanitizers
 #   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
 #   scripts/setup.sh power    mkfs.ext4, mkfs.xfs and user-mode Linux, for disks and kernels that lose power (only root can use them)
 #   scripts/setup.sh lab      containerd and what a node of Kubernetes needs besides (only root can use them)
@@ -140,6 +141,10 @@ setup_fuzz() {
   cargo_tool cargo-fuzz "$cargo_fuzz"
 }
 
+setup_sanitize() {
+  [ -d "$(rustc --print sysroot)/lib/rustlib/src/rust/library" ] || component rust-src rust-src
+}
+
 setup_chaos() {
   # Without them, or without root, the chaos run says that it was skipped and takes proxies.
   [ "$(id -u)" = 0 ] && has apt-get || return 0
@@ -238,9 +243,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | fuzz | chaos | power | lab | helm | prometheus | pictures | java | release) "setup_$1" ;;
+  build | lint | oracle | deny | fuzz | sanitize | chaos | power | lab | helm | prometheus | pictures | java | release) "setup_$1" ;;
   *)
-    sed -n '2,19s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,20s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

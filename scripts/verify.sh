@@ -33,19 +33,25 @@ prove_schedules() {
 
 # Seeds that nobody has seen yet; one that fails is printed with the call that runs it again.
 prove_simulator() {
-  cargo run --quiet --locked --bin sim -- --from "$CONCLAVE_SEED" --seeds 150 --seconds 300
+  cargo run --quiet --locked --bin sim -- --from "${CONCLAVE_SEED}000" --seconds 300 --minutes "${CONCLAVE_SIM_MINUTES:-10}"
 }
 
-# Real members under kills, pauses and partitions, three minutes of them.
+# Real members under faults of processes, networks, disks and clocks, three minutes of them.
 prove_chaos() {
   scripts/setup.sh chaos
   cargo run --quiet --locked --bin chaos -- --seed "$CONCLAVE_SEED" --seconds "${CONCLAVE_CHAOS_SECONDS:-180}"
 }
 
-# Power cuts on real file systems: one, two or all members, on ext4 and xfs.
+# Power cuts on real file systems: one, two or all members, on ext4 and xfs; and a kernel that is killed.
 prove_power() {
   scripts/setup.sh power
   cargo run --quiet --locked --bin power -- --seed "$CONCLAVE_SEED" --rounds "${CONCLAVE_POWER_ROUNDS:-8}"
+  cargo run --quiet --locked --bin power -- --seed "$CONCLAVE_SEED" --guest --cuts 4
+}
+
+# Files of a real member, damaged at places that nobody has tried yet.
+prove_rot() {
+  cargo run --quiet --locked --bin rot -- --seed "$CONCLAVE_SEED" --damages 200
 }
 
 # The simulator, or a test, must find each defect that is put back on purpose.
@@ -83,7 +89,7 @@ prove_packages() {
   scripts/packages.sh "${CARGO_TARGET_DIR:-target}/debug"
 }
 
-proofs=(dependencies long_tests schedules simulator chaos power mutants crash_points differential kubernetes apiserver packages)
+proofs=(dependencies long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages)
 for proof in $(shuf --echo "${proofs[@]}" --random-source=<(yes "$CONCLAVE_SEED")); do
   if [ "$(date +%s)" -ge "${CONCLAVE_VERIFY_UNTIL:-9999999999}" ]; then
     echo "no time left on this machine for: $proof"

@@ -20,7 +20,7 @@ use rand_chacha::ChaCha8Rng;
 use tonic::Status;
 
 /// Steps of the script.
-const STEPS: usize = 60;
+const STEPS: usize = 80;
 /// Points of a run of `make test`; `CONCLAVE_CRASH_POINTS` asks for more, and `all` for every one.
 const SAMPLE: usize = 12;
 const LEASE: i64 = 7;
@@ -134,7 +134,7 @@ async fn crash_at(n: usize) -> Result<usize> {
 
 async fn crash_points(sample: Option<usize>, seed: u64) -> Result<()> {
     let total = crash_at(0).await.context("without a crash")?;
-    ensure!(total >= 100, "the script makes only {total} calls that change a file");
+    ensure!(total >= 300, "the script makes only {total} calls that change a file");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let points = match sample {
         None => (1..=total).collect::<Vec<_>>(),

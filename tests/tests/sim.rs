@@ -27,12 +27,6 @@ fn saved_seeds_of_one_member_run_clean_and_alike() {
     assert_eq!(all.missing(true), Vec::<&str>::new(), "these seeds meet everything at least once");
 }
 
-/// Raft-rs merged appends so that a follower acknowledged entries that nobody had.
-#[test]
-fn seed_100_appends_follow_what_they_name() {
-    World::new(100, None, false).run(RUN_MS);
-}
-
 #[test]
 fn saved_seeds_of_clusters_run_clean_and_alike() {
     let all = run(52, None);

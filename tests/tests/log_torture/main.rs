@@ -132,7 +132,7 @@ fn run_until_fault(bench: &mut Bench, seed: u64, ops: u64) -> Option<Op> {
 #[test]
 fn crash_at_every_call() {
     let mut points = 0;
-    for seed in [1, 2, 3] {
+    for seed in 1..=12 {
         let mut dry = Bench::new(16 * 1024);
         let before = dry.disk.calls();
         assert!(run_until_fault(&mut dry, seed, 120).is_none());
@@ -150,7 +150,7 @@ fn crash_at_every_call() {
         }
     }
     println!("{points} calls, 4 outcomes each");
-    assert!(points > 500, "the scripts shrank");
+    assert!(points >= 5_000, "the scripts shrank");
 }
 
 /// A first start that is cut short anywhere leaves something that the next start finishes.
