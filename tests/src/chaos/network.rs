@@ -181,9 +181,9 @@ impl Namespaces {
         let hub = format!("{}hub", made.names);
         run(&format!("ip netns add {hub}"))?;
         run(&format!("ip -n {hub} link set lo up"))?;
-        for n in 0..members {
+        for (n, address) in ADDRESSES[..members].iter().enumerate() {
             let (member, link) = (format!("{}m{}", made.names, n + 1), format!("m{}", n + 1));
-            let (gateway, address) = (format!("10.97.{}.1", n + 1), ADDRESSES[n]);
+            let gateway = format!("10.97.{}.1", n + 1);
             for line in [
                 format!("ip netns add {member}"),
                 format!("ip -n {hub} link add {link} type veth peer name eth0 netns {member}"),
