@@ -139,3 +139,15 @@ fn what_is_offered_at_once_wakes_who_sleeps() {
     there.close();
     echo.join().unwrap();
 }
+
+/// That answer may be older than the read that joined since.
+#[test]
+fn a_late_answer_confirms_no_later_round() {
+    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
+    reads.add(0, vec![Ticket(1)]);
+    let first = Bytes::from(reads.begin(0, false, &mut lapsed).unwrap());
+    reads.add(400, vec![Ticket(2)]);
+    let second = Bytes::from(reads.begin(500, false, &mut lapsed).unwrap());
+    assert_eq!(reads.confirmed(&first, LogIndex(3)), None);
+    assert_eq!(reads.confirmed(&second, LogIndex(4)), Some((LogIndex(4), vec![Ticket(1), Ticket(2)])));
+}
