@@ -10,4 +10,9 @@ shift
 . scripts/env-oracle.sh
 scripts/build.sh >/dev/null
 [ $# -gt 0 ] || set -- --out docs/benchmarks
-cargo run --release --locked -p conclave-tests --bin "$program" -- "$@"
+# The program that measures is linked with these and never calls them while it does; they are half of its build.
+idle=()
+for package in conclave-{server,operator} k8s-openapi kube-{core,client,runtime} prost-reflect; do
+  idle+=(--config "profile.release.package.$package.opt-level=0")
+done
+cargo run --release --locked "${idle[@]}" -p conclave-tests --bin "$program" -- "$@"
