@@ -6,8 +6,8 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use conclave_proto::conclave::peer::v1::{
     ArchiveAnswer, ArchiveBegin, ArchiveChunk, ArchiveMeta, Entry, EntryKind, Forward, Frame, Hello, HelloReply, Kind,
-    LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, Message, Messages, Ping, Pong, Purpose, Refusal, archive_answer,
-    frame, message,
+    LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, Message, Messages, Ping, Pong, Purpose, Refusal, Stretch,
+    archive_answer, frame, message,
 };
 
 fn hello() -> Hello {
@@ -116,6 +116,11 @@ fn session_asks() -> Messages {
     }
 }
 
+fn compared() -> Messages {
+    let aside = Some(message::Aside::Stretch(Stretch { after: 3, sum: Some(5) }));
+    Messages { messages: vec![Message { kind: Kind::CompareAnswer.into(), index: 9, aside, ..Message::default() }] }
+}
+
 fn frame(kind: frame::Kind) -> Vec<u8> {
     prost::Message::encode_to_vec(&Frame { kind: Some(kind) })
 }
@@ -126,6 +131,7 @@ fn golden_messages_mean_what_they_meant() {
         ("messages", frame::Kind::Messages(messages())),
         ("asides", frame::Kind::Messages(asides())),
         ("session_asks", frame::Kind::Messages(session_asks())),
+        ("compared", frame::Kind::Messages(compared())),
         ("ping", frame::Kind::Ping(Ping { number: 77 })),
         ("pong", frame::Kind::Pong(Pong { number: 77 })),
         ("archive_begin", frame::Kind::ArchiveBegin(ArchiveBegin { meta: Some(meta()), term: 6 })),

@@ -146,7 +146,8 @@ fn serve(config: Config) -> ExitCode {
         None => Ok(()),
     });
     match ran {
-        Ok(()) => ExitCode::SUCCESS,
+        // All is durable. A thread that was exporting may still hold the store, and C++ would destroy its globals under it.
+        Ok(()) => signal_hook::low_level::exit(0),
         Err(why) => why.stop(),
     }
 }
@@ -323,9 +324,10 @@ impl Server {
             }
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
             tokio::task::spawn_local(say_when_ready(handle, config.advertise_client.clone()));
-            tokio::task::spawn_local(members::say_removed(node.status().member, node.transport().roster()));
-            let open = Open::new(doors);
-            let newcomers = node.handle();
+            let (status, roster) = (node.status(), node.transport().roster());
+            tokio::task::spawn_local(members::say_removed(status.member, roster.clone()));
+            tokio::task::spawn_local(members::note(config.data_dir.clone(), status.cluster, roster));
+            let (open, newcomers) = (Open::new(doors), node.handle());
             peers.serve_newcomers(move |ask| {
                 let handle = newcomers.clone();
                 async move { handle.answer_newcomer(ask).await }

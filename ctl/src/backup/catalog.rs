@@ -106,7 +106,7 @@ pub(crate) async fn newest(place: &Place) -> Result<Option<Manifest>, Failure> {
 
 /// The manifest of a backup of this name, or what is wrong with it. Nothing: there is no such backup.
 pub(crate) async fn named(place: &Place, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
-    let archive = place.look(name, Part::Archive).await?.map(|object| object.bytes);
+    let archive = place.look(&name.object(Part::Archive)).await?.map(|object| object.bytes);
     manifest(place, name, archive).await
 }
 
@@ -116,7 +116,7 @@ async fn manifest(
     name: &Name,
     archive: Option<u64>,
 ) -> Result<Option<Result<Manifest, String>>, Failure> {
-    let Some(object) = place.look(name, Part::Manifest).await? else { return Ok(None) };
+    let Some(object) = place.look(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
         return Ok(Some(Err(Unread::NotOne.to_string())));
     }

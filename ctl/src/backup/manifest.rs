@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::name::{Name, Part};
 
 /// What is written. A reader takes any version up to its own, and skips fields that it does not know.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// Of backups that are not encrypted, which earlier readers can use.
+const PLAIN: u32 = 1;
 const FORMAT: &str = "conclave-backup";
 /// A manifest has some hundred bytes; what is longer is none.
 pub(super) const MAX_BYTES: u64 = 64 << 10;
@@ -29,6 +31,9 @@ pub(crate) struct Manifest {
     pub(crate) term: u64,
     pub(crate) keys: u64,
     pub(crate) archive: Archive,
+    /// The increments that go on behind it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) chain: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +57,8 @@ pub(super) struct Facts {
     pub(super) keys: u64,
     pub(super) bytes: u64,
     pub(super) sha256: String,
+    pub(super) encrypted: bool,
+    pub(super) chain: Option<String>,
 }
 
 /// Why a manifest says nothing.
@@ -69,7 +76,8 @@ impl Manifest {
     pub(super) fn new(name: &Name, facts: Facts) -> Self {
         Self {
             format: FORMAT.to_owned(),
-            version: VERSION,
+            version: if facts.encrypted { VERSION } else { PLAIN },
+            chain: facts.chain,
             name: name.to_string(),
             created: facts.created.trunc_subsecs(0),
             created_by: concat!("conclavectl ", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -82,6 +90,10 @@ impl Manifest {
             keys: facts.keys,
             archive: Archive { object: name.object(Part::Archive), bytes: facts.bytes, sha256: facts.sha256 },
         }
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.version != PLAIN
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -133,6 +145,8 @@ pub(super) fn sample() -> (Name, Manifest) {
             keys: 9_000,
             bytes: 4_194_336,
             sha256: "ab".repeat(32),
+            encrypted: false,
+            chain: None,
         },
     );
     (name, manifest)
@@ -159,8 +173,8 @@ mod tests {
         let (name, _) = sample();
         let more = GOLDEN.replacen('{', "{\n  \"compressed\": true,", 1);
         assert!(Manifest::decode(&name, more.as_bytes()).is_ok());
-        let newer = GOLDEN.replace("\"version\": 1", "\"version\": 2");
-        assert_eq!(Manifest::decode(&name, newer.as_bytes()), Err(Unread::Version(2)));
+        let newer = GOLDEN.replace("\"version\": 1", "\"version\": 3");
+        assert_eq!(Manifest::decode(&name, newer.as_bytes()), Err(Unread::Version(3)));
     }
 
     #[test]

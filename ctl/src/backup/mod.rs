@@ -15,6 +15,9 @@
 //! - *What has another name, or a manifest that we cannot read, is left alone* (`catalog::tests`, `retention::tests`).
 //! - *Memory is bounded*: by three parts ([`Upload`]) on the way there, by two pieces on the way back, whatever the size;
 //!   nothing is put on a disk in between.
+//! - *With a key the store sees no key and no value*, and what it alters is refused (`cipher`).
+//! - *A point is restored exactly or not at all*: increments that have a gap, or end before it, are refused (`chain`; process
+//!   test `calm::point_in_time`).
 //! - *Attempts are bounded*, each request by a time ([`place`]) and a number, a whole backup by the schedule's own.
 //!
 //! *Life of a backup*
@@ -32,6 +35,7 @@
 //!
 //! References: `docs/disk-format.md` for the manifest, `docs/decisions/018-backups.md` for what was weighed.
 
+mod cipher;
 mod manifest;
 mod name;
 mod place;
@@ -41,6 +45,7 @@ mod taking;
 mod upload;
 
 mod catalog;
+mod chain;
 mod reading;
 mod retention;
 
@@ -51,6 +56,8 @@ mod schedule;
 mod tests;
 
 pub(crate) use catalog::{Catalog, catalog, named, newest};
+pub(crate) use chain::{Chains, Increment, read_increments};
+pub(crate) use cipher::Keys;
 pub(crate) use manifest::Manifest;
 pub(crate) use name::Name;
 pub(crate) use place::{Access, Place};

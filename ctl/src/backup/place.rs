@@ -13,7 +13,7 @@ use object_store::{
 use url::Url;
 
 use super::{
-    name::{Name, Part},
+    Keys, Manifest,
     trouble::{self, Doing},
 };
 use crate::failure::{Failure, code};
@@ -54,6 +54,7 @@ pub(crate) struct Place {
     shown: String,
     /// On this machine.
     pub(super) folder: Option<PathBuf>,
+    pub(crate) keys: Keys,
 }
 
 /// An object as it is now.
@@ -92,7 +93,7 @@ impl Place {
         };
         let shown = url.trim_end_matches('/').to_owned();
         let failed = |error| trouble::failed(kind, &shown, Doing::Opening, &error);
-        Ok(Self { store: built.map_err(failed)?, prefix, kind, shown, folder: None })
+        Ok(Self { store: built.map_err(failed)?, prefix, kind, shown, folder: None, keys: Keys::default() })
     }
 
     fn folder(url: &str, path: PathBuf) -> Result<Self, Failure> {
@@ -105,13 +106,20 @@ impl Place {
         let failed = |error| trouble::failed(Kind::Folder, url, Doing::Opening, &error);
         let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_fsync(true);
         let shown = path.display().to_string();
-        Ok(Self { store: Arc::new(store), prefix: Path::default(), kind: Kind::Folder, shown, folder: Some(path) })
+        Ok(Self {
+            store: Arc::new(store),
+            prefix: Path::default(),
+            kind: Kind::Folder,
+            shown,
+            folder: Some(path),
+            keys: Keys::default(),
+        })
     }
 
     #[cfg(test)]
     pub(super) fn of(store: Arc<dyn ObjectStore>) -> Self {
         let (prefix, shown) = (Path::from("pre/fix"), "memory".to_owned());
-        Self { store, prefix, kind: Kind::S3, shown, folder: None }
+        Self { store, prefix, kind: Kind::S3, shown, folder: None, keys: Keys::default() }
     }
 
     /// As it was named, without a slash at its end.
@@ -123,8 +131,24 @@ impl Place {
         self.kind == Kind::Folder
     }
 
-    pub(super) fn path(&self, name: &Name, part: Part) -> Path {
-        self.prefix.clone().join(name.object(part))
+    /// A folder of it.
+    pub(super) fn below(&self, folder: &str) -> Self {
+        let (prefix, shown) = (self.prefix.clone().join(folder), format!("{}/{folder}", self.shown));
+        Self { prefix, shown, folder: self.folder.as_ref().map(|path| path.join(folder)), ..self.clone() }
+    }
+
+    /// Who has a key takes nothing that is not encrypted: anybody who may write to the place could have put it there.
+    pub(crate) fn may_read(&self, backup: &Manifest) -> Result<(), Failure> {
+        let (is, hint) = match (backup.is_encrypted(), self.keys.are_given()) {
+            (true, false) => ("is encrypted", "--encryption-key-file names its key."),
+            (false, true) => ("is not encrypted", "If that is as it should be, leave --encryption-key-file out."),
+            _ => return Ok(()),
+        };
+        Err(Failure::new(code::ERROR, format!("{} in {} {is}", backup.name, self.shown)).hint(hint))
+    }
+
+    pub(super) fn path(&self, name: &str) -> Path {
+        self.prefix.clone().join(name)
     }
 
     pub(super) fn failed(&self, doing: Doing, error: &object_store::Error) -> Failure {
@@ -139,8 +163,8 @@ impl Place {
     }
 
     /// Nothing: there is none.
-    pub(super) async fn look(&self, name: &Name, part: Part) -> Result<Option<Object>, Failure> {
-        let path = self.path(name, part);
+    pub(super) async fn look(&self, name: &str) -> Result<Option<Object>, Failure> {
+        let path = self.path(name);
         match self.store.head(&path).await {
             Ok(meta) => Ok(Some(Object { path, bytes: meta.size, tag: meta.e_tag })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -162,15 +186,15 @@ impl Place {
 
     /// Puts a small object where none is. An answer that was lost on its way is told from a name that was taken before by
     /// what is there.
-    pub(super) async fn create(&self, name: &Name, part: Part, payload: PutPayload) -> Result<(), Failure> {
-        let path = self.path(name, part);
+    pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), Failure> {
+        let path = self.path(name);
         let put = async |mode| {
             let options = PutOptions { mode, ..PutOptions::default() };
             self.store.put_opts(&path, payload.clone(), options).await
         };
         let done = match put(PutMode::Create).await {
             // Some stores know no conditions. The name is as good as unique; what is left is to look.
-            Err(error) if trouble::is_unsupported(&error) => match self.look(name, part).await? {
+            Err(error) if trouble::is_unsupported(&error) => match self.look(name).await? {
                 None => put(PutMode::Overwrite).await,
                 Some(_) => Err(object_store::Error::AlreadyExists {
                     path: path.to_string(),
@@ -180,7 +204,7 @@ impl Place {
             done => done,
         };
         let Err(error) = done else { return Ok(()) };
-        let there = match self.look(name, part).await {
+        let there = match self.look(name).await {
             Ok(Some(object)) if object.bytes == payload.content_length() as u64 => {
                 self.piece(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == flat(&payload))
             }
@@ -190,8 +214,8 @@ impl Place {
     }
 
     /// True: it was there.
-    pub(super) async fn delete(&self, name: &Name, part: Part) -> Result<bool, Failure> {
-        match self.store.delete(&self.path(name, part)).await {
+    pub(super) async fn delete(&self, name: &str) -> Result<bool, Failure> {
+        match self.store.delete(&self.path(name)).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(error) => Err(self.failed(Doing::Deleting, &error)),

@@ -26,25 +26,27 @@ pub(crate) async fn read(
     manifest: &Manifest,
     mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    place.may_read(manifest)?;
     let name = Name::parse(&manifest.name).expect("a manifest that was read has a name that is one");
     let bad = |why: &str| {
         Failure::new(code::ERROR, format!("{name} in {}: {why}", place.shown()))
             .hint("Do not restore it. Take another backup, and keep the older ones.")
     };
-    let object = place.look(&name, Part::Archive).await?.ok_or_else(|| bad("its archive is not there"))?;
+    let object = place.look(&name.object(Part::Archive)).await?.ok_or_else(|| bad("its archive is not there"))?;
     if object.bytes != manifest.archive.bytes {
         return Err(bad(&format!("its archive has {} bytes, and had {}", object.bytes, manifest.archive.bytes)));
     }
     let (mut judge, mut digest, mut keys) = (Passing::new(), Sha256::new(), 0);
     let mut ahead = fetch(place, &object, 0);
-    let mut at = 0;
+    let (mut at, mut opener) = (0, place.keys.opener());
     while at < object.bytes {
         let piece = ahead.await.expect("it does not panic and is not aborted");
         let piece = piece.map_err(|error| place.failed(Doing::Reading, &error))?;
         at += piece.len() as u64;
         ahead = fetch(place, &object, at);
-        judge.push(&piece, &mut |records| count(&mut keys, &records)).map_err(|why| bad(&why.to_string()))?;
         digest.update(&piece);
+        let piece = opener.pass(piece, at == object.bytes).map_err(|why| bad(&why.to_string()))?;
+        judge.push(&piece, &mut |records| count(&mut keys, &records)).map_err(|why| bad(&why.to_string()))?;
         each(&piece, object.bytes - at)?;
     }
     ahead.abort();

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 
 /// An upload that has no manifest for so long will never get one: a part that does not go through is given up after
 /// minutes.
-const UNFINISHED: TimeDelta = TimeDelta::days(1);
+pub(super) const UNFINISHED: TimeDelta = TimeDelta::days(1);
 
 /// A backup stays if either says so.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,13 +98,15 @@ pub(crate) async fn sweep(
     mut gone: impl FnMut(&Name) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     for name in &plan.delete {
-        place.delete(name, Part::Manifest).await?;
-        place.delete(name, Part::Archive).await?;
+        place.delete(&name.object(Part::Manifest)).await?;
+        place.delete(&name.object(Part::Archive)).await?;
         gone(name)?;
     }
     for name in &plan.unfinished {
         // It may have got its manifest since the look.
-        if place.look(name, Part::Manifest).await?.is_none() && place.delete(name, Part::Archive).await? {
+        if place.look(&name.object(Part::Manifest)).await?.is_none()
+            && place.delete(&name.object(Part::Archive)).await?
+        {
             gone(name)?;
         }
     }

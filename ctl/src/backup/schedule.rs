@@ -31,6 +31,9 @@ pub(crate) struct Pulse {
     pub(crate) took: Duration,
     /// Backups that were due and did not come about since the last that did.
     pub(crate) missed: u32,
+    /// Up to when increments have everything.
+    pub(crate) shipped: Option<DateTime<Utc>>,
+    pub(crate) rehearsed: Option<DateTime<Utc>>,
 }
 
 impl Pulse {
@@ -40,12 +43,13 @@ impl Pulse {
             let name = format!("conclave_backup_{name}");
             writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").expect("a string takes all");
         };
-        let since = self.last_success.map_or(0, |time| time.timestamp());
-        gauge(
-            "last_success_timestamp_seconds",
-            "When the newest backup was begun; 0: there is none.",
-            since.to_string(),
-        );
+        for (name, help, time) in [
+            ("last_success", "When the newest backup was begun; 0: there is none.", self.last_success),
+            ("increments", "Up to when increments have everything; 0: none are stored.", self.shipped),
+            ("last_trial", "When a backup was restored on trial; 0: not by this process.", self.rehearsed),
+        ] {
+            gauge(&format!("{name}_timestamp_seconds"), help, time.map_or(0, |time| time.timestamp()).to_string());
+        }
         gauge("last_success_revision", "Revision of the newest backup.", self.revision.to_string());
         gauge("last_success_bytes", "Size of the newest backup.", self.bytes.to_string());
         gauge("last_success_duration_seconds", "How long it took.", format!("{:.3}", self.took.as_secs_f64()));

@@ -9,6 +9,7 @@ use conclave_server::{
 use sha2::{Digest, Sha256};
 
 use super::{
+    cipher::Sealer,
     manifest::{Facts, Manifest},
     name::{Name, Part},
     place::Place,
@@ -25,6 +26,8 @@ pub(crate) struct Source {
     pub(crate) server_version: String,
     /// How long the archive may become; only parts are planned by it.
     pub(crate) estimate: u64,
+    /// The chain of increments that was being written before the member was asked.
+    pub(crate) chain: Option<String>,
 }
 
 /// One backup that is not there yet.
@@ -34,6 +37,8 @@ pub(crate) struct Taking {
     source: Source,
     created: DateTime<Utc>,
     judge: Passing,
+    sealer: Sealer,
+    /// Of what is stored, as `bytes` is.
     digest: Sha256,
     keys: u64,
     bytes: u64,
@@ -50,6 +55,7 @@ impl Taking {
             source,
             created,
             judge: Passing::new(),
+            sealer: place.keys.sealer(),
             digest: Sha256::new(),
             keys: 0,
             bytes: 0,
@@ -66,6 +72,11 @@ impl Taking {
     pub(crate) async fn push(&mut self, piece: Bytes) -> Result<(), Failure> {
         let keys = &mut self.keys;
         self.judge.push(&piece, &mut |records| count(keys, &records)).map_err(broken)?;
+        self.store(piece, false).await
+    }
+
+    async fn store(&mut self, piece: Bytes, ends: bool) -> Result<(), Failure> {
+        let piece = self.sealer.pass(piece, ends);
         self.digest.update(&piece);
         self.bytes += piece.len() as u64;
         self.upload.write(piece).await
@@ -76,6 +87,10 @@ impl Taking {
     /// # Errors
     /// If it is not whole, or the store does not take it. There is none then.
     pub(crate) async fn finish(mut self) -> Result<Manifest, Failure> {
+        if let Err(failure) = self.store(Bytes::new(), true).await {
+            self.abort().await;
+            return Err(failure);
+        }
         let keys = &mut self.keys;
         let meta = match self.judge.finish(&mut |records| count(keys, &records)) {
             Ok(meta) => meta,
@@ -102,14 +117,16 @@ impl Taking {
                 keys: self.keys,
                 bytes: self.bytes,
                 sha256: hex(&self.digest.finalize()),
+                encrypted: self.place.keys.are_given(),
+                chain: self.source.chain,
             },
         );
-        let there = self.place.look(&self.name, Part::Archive).await?;
+        let there = self.place.look(&self.name.object(Part::Archive)).await?;
         if there.is_none_or(|object| object.bytes != self.bytes) {
             let text = format!("{} does not hold what was written to it", self.place.shown());
             return Err(Failure::new(code::ERROR, text).hint("There is no backup. Does anything else write there?"));
         }
-        self.place.create(&self.name, Part::Manifest, manifest.encode().into()).await?;
+        self.place.create(&self.name.object(Part::Manifest), manifest.encode().into()).await?;
         Ok(manifest)
     }
 

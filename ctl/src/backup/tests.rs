@@ -53,7 +53,14 @@ fn streamed(keys: u32, value: usize) -> Vec<u8> {
 }
 
 fn source() -> Source {
-    Source { cluster: CLUSTER, member: 5, revision: REVISION, server_version: "3.7.0".to_owned(), estimate: 0 }
+    Source {
+        cluster: CLUSTER,
+        member: 5,
+        revision: REVISION,
+        server_version: "3.7.0".to_owned(),
+        estimate: 0,
+        chain: None,
+    }
 }
 
 fn at(seconds: i64) -> DateTime<chrono::Utc> {
@@ -143,10 +150,10 @@ async fn a_name_that_exists_is_refused() {
     assert_eq!(bytes_of(&place, &manifest).await.unwrap(), first);
     // The manifest too, by itself.
     let name = Name::parse(&manifest.name).unwrap();
-    assert!(place.create(&name, Part::Manifest, b"{}".as_slice().into()).await.is_err());
+    assert!(place.create(&name.object(Part::Manifest), b"{}".as_slice().into()).await.is_err());
     assert_eq!(newest(&place).await.unwrap(), Some(manifest.clone()));
     // Our own bytes there are an answer that was lost.
-    place.create(&name, Part::Manifest, manifest.encode().into()).await.unwrap();
+    place.create(&name.object(Part::Manifest), manifest.encode().into()).await.unwrap();
     assert_eq!(objects(&store).await.len(), 2);
 }
 

@@ -66,7 +66,7 @@ impl Upload {
         let place = self.place.clone();
         let failed = |error: object_store::Error| place.failed(Doing::Writing, &error);
         if self.parts.is_none() {
-            let path = place.path(&self.name, Part::Archive);
+            let path = place.path(&self.name.object(Part::Archive));
             let upload = place.store.put_multipart(&path).await.map_err(failed)?;
             self.parts = Some(Parts { upload, tasks: JoinSet::new() });
         }
@@ -90,7 +90,7 @@ impl Upload {
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
         if self.parts.is_none() {
             let payload = std::mem::take(&mut self.filling).freeze();
-            return self.place.create(&self.name, Part::Archive, payload).await;
+            return self.place.create(&self.name.object(Part::Archive), payload).await;
         }
         let done = self.completed().await;
         if done.is_err() {

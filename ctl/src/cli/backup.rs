@@ -1,7 +1,8 @@
 //! Backups in folders and clouds.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
+use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 
 use super::{NewMember, value};
@@ -31,8 +32,9 @@ backup began is in it, unless --consistency=s says otherwise.")]
     },
     /// Store the whole state again and again, until it is stopped
     #[command(after_help = "\
-Example:
+Examples:
   conclavectl backup run --to=s3://bucket/prod --every=1h --keep-last=24 --keep-days=14
+  conclavectl backup run --to=s3://bucket/prod --increments-every=10s --encryption-key-file=key --trial-in=/var/tmp
 
 It goes on from the newest backup that is there, so a restart makes no backup too many. If its first
 backup fails it ends; later it tries --retries times, misses that one and goes on, and ends
@@ -56,7 +58,7 @@ with code 1 when --max-missed in a row were missed.")]
         #[command(flatten)]
         from: From,
     },
-    /// Read a backup back and check every byte; the newest one, if none is named
+    /// Read a backup and its increments back and check every byte; the newest one, if none is named
     Verify {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -65,6 +67,9 @@ with code 1 when --max-missed in a row were missed.")]
         /// All of them
         #[arg(long)]
         all: bool,
+        /// Restore it too, with its increments, in a folder below this one that is removed again
+        #[arg(long, value_name = "DIR")]
+        trial_in: Option<PathBuf>,
     },
     /// Get a backup into a file, for `snapshot restore`; the newest one, if none is named
     #[command(after_help = "\
@@ -76,13 +81,15 @@ Example:
         #[command(flatten)]
         from: From,
     },
-    /// Make the data folder of a member of a new cluster from a backup; from the newest one, if none is named
+    /// Make the data folder of a member of a new cluster from a backup; from all that is stored, if none is named
     #[command(after_help = "\
-Example:
+Examples:
   conclavectl backup restore --from=s3://bucket/prod --data-dir=/var/lib/conclave --name=m1
+  conclavectl backup restore --from=s3://bucket/prod --data-dir=/var/lib/conclave --to-time=2026-12-24T17:29:59Z
 
 It is `backup fetch` and `snapshot restore` in one, with the flags of both. Meanwhile the archive stands beside the folder, as
-DIR.restoring. Where several members are restored, name the backup: a newer one gives them other ids.")]
+DIR.restoring. A backup that is named is restored as it is, unless a point behind it is named too. Where several members are
+restored, name the backup or the point: what is stored meanwhile would give them other ids.")]
     Restore {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -90,6 +97,8 @@ DIR.restoring. Where several members are restored, name the backup: a newer one 
         from: From,
         #[command(flatten)]
         member: NewMember,
+        #[command(flatten)]
+        moment: Moment,
         /// If the folder holds a member, leave it as it is and end well: for what runs before each start
         #[arg(long)]
         once: bool,
@@ -115,6 +124,20 @@ each cluster stays whatever the rules say, and so do damaged ones and whatever w
         #[arg(long)]
         verify: bool,
     },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Moment {
+    /// With exactly the writes up to this revision
+    #[arg(long, value_name = "NUMBER", value_parser = value::int64, conflicts_with = "to_time")]
+    pub(crate) to_revision: Option<i64>,
+    /// With exactly the writes up to this time, by the members' clocks: 2026-12-24T17:29:59Z
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(crate) to_time: Option<DateTime<Utc>>,
+}
+
+fn time(text: &str) -> Result<DateTime<Utc>, &'static str> {
+    text.parse().map_err(|_| "a time has its zone, like 2026-12-24T17:29:59Z or 2026-12-24T18:29:59.5+01:00")
 }
 
 #[derive(Clone, Debug, Args)]
@@ -147,6 +170,9 @@ pub(crate) struct Store {
     /// Do not check who the store is: for tests only, anybody in between can read and change everything
     #[arg(long)]
     pub(crate) store_insecure_skip_tls_verify: bool,
+    /// Encrypt with the first key in this file, decrypt with any: 32 random bytes in base64 on each line
+    #[arg(long, value_name = "FILE")]
+    pub(crate) encryption_key_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -164,6 +190,15 @@ pub(crate) struct Schedule {
     /// Time from the begin of one backup to the begin of the next
     #[arg(long, default_value = "1h", value_parser = value::duration)]
     pub(crate) every: Duration,
+    /// Between backups store so often what has happened, so that any revision or time can be restored
+    #[arg(long, value_name = "TIME", value_parser = value::duration)]
+    pub(crate) increments_every: Option<Duration>,
+    /// Restore a backup on trial now and then, in a folder below this one that is removed again
+    #[arg(long, value_name = "DIR")]
+    pub(crate) trial_in: Option<PathBuf>,
+    /// The least time between two trials; each follows a backup
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = value::duration)]
+    pub(crate) trial_every: Duration,
     /// Try so often again what failed, with pauses of 5 s to 5 min
     #[arg(long, default_value = "5", value_parser = value::int64)]
     pub(crate) retries: i64,

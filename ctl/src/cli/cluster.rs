@@ -176,8 +176,13 @@ pub(crate) enum Snapshot {
     #[command(after_help = "\
 Examples:
   conclavectl snapshot save /backup/monday --endpoints=m1:2379
-  conclavectl snapshot verify /backup/monday")]
+  conclavectl snapshot verify /backup/monday
+
+The file is etcd's: `snapshot restore` takes it, and so does etcdutl.")]
     Save {
+        /// Conclave's own format: quicker to save and to restore, and with the answers that are remembered for retries
+        #[arg(long)]
+        archive: bool,
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
@@ -219,7 +224,7 @@ pub(crate) struct Restore {
     pub(crate) args: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) member: NewMember,
-    /// Take a file without a digest at its end; the checksums within are checked all the same
+    /// Take a file without a digest at its end; an archive has checksums within, etcd's file has none
     #[arg(long)]
     pub(crate) skip_hash_check: bool,
 }

@@ -1,4 +1,4 @@
-//! `make-mirror`
+//! `mirror` and `make-mirror`
 
 use std::ffi::OsString;
 
@@ -15,14 +15,43 @@ Examples:
 Runs until it is stopped, and says every 30 seconds how many changes it has copied. What one revision changed is changed together. It
 goes on by itself when members on either side come and go. Leases are not copied: a key goes there when it goes here.")]
 pub(crate) struct MakeMirror {
+    #[command(flatten)]
+    pub(crate) ends: Ends,
+    /// Copy only changes, from this revision on; 0 for everything that is there, and then changes
+    #[arg(long, default_value = "0", value_parser = value::int64)]
+    pub(crate) rev: i64,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  conclavectl mirror --endpoints=old1:2379,old2:2379 new1:2379,new2:2379
+  conclavectl mirror --endpoints=old1:2379,old2:2379 new1:2379,new2:2379 --finish
+
+Either side is etcd or Conclave. Started again, it goes on where it was; if the source has compacted that away, it compares all keys
+and deletes what is gone. Nobody else is to write below the prefix there. Revisions are the destination's own, and users are not
+copied: `conclavectl import` keeps both.")]
+pub(crate) struct Mirror {
+    #[command(flatten)]
+    pub(crate) ends: Ends,
+    /// Once clients have stopped writing: compare all keys, give them their leases, remove the checkpoint, and end
+    #[arg(long)]
+    pub(crate) finish: bool,
+    /// Begin though the destination has keys below the prefix; those that the source has not are deleted
+    #[arg(long)]
+    pub(crate) overwrite: bool,
+    /// Where it notes at the destination how far it is [default: __conclave/mirror/ and the prefix there]
+    #[arg(long, value_name = "KEY")]
+    pub(crate) checkpoint_key: Option<OsString>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Ends {
     #[arg(value_name = "DESTINATION")]
     pub(crate) args: Vec<String>,
     /// Only keys that begin so
     #[arg(long, default_value = "")]
     pub(crate) prefix: OsString,
-    /// Copy only changes, from this revision on; 0 for everything that is there, and then changes
-    #[arg(long, default_value = "0", value_parser = value::int64)]
-    pub(crate) rev: i64,
     /// What keys begin with there, instead of --prefix
     #[arg(long, default_value = "")]
     pub(crate) dest_prefix: OsString,

@@ -27,6 +27,7 @@ mod kv;
 mod look;
 mod measure;
 mod mirror;
+mod moving;
 mod quota;
 mod service;
 mod users;
@@ -35,7 +36,7 @@ mod parse;
 
 use clap::{Parser, Subcommand};
 
-pub(crate) use backup::{Backup, Keep, Schedule, Store, Taken};
+pub(crate) use backup::{Backup, Keep, Moment, Schedule, Store, Taken};
 pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
     Restore, Snapshot,
@@ -46,7 +47,8 @@ pub(crate) use globals::{GLOBAL, Globals, SaidBy};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
 pub(crate) use look::{Diff, Edit, History, Tree};
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
-pub(crate) use mirror::MakeMirror;
+pub(crate) use mirror::{Ends, MakeMirror, Mirror};
+pub(crate) use moving::{Export, Import};
 pub(crate) use parse::{Read, read, read_line, tree};
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use service::{Service, ServiceInstance};
@@ -96,7 +98,9 @@ pub(crate) enum Command {
     Txn(Txn),
     /// Follow the changes of a key or a range of keys
     Watch(Watch),
-    /// Copy keys to another cluster, and each change of them
+    /// Keep a copy of keys in another cluster, across any break
+    Mirror(Mirror),
+    /// Copy keys to another cluster, and each change of them, as etcdctl does
     MakeMirror(MakeMirror),
     /// Forget history
     Compaction(Compaction),
@@ -154,6 +158,12 @@ pub(crate) enum Command {
     /// One backup as a file
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Move in from etcd
+    #[command(subcommand)]
+    Import(Import),
+    /// Move out to etcd
+    #[command(subcommand)]
+    Export(Export),
     /// Make the last member of a lost cluster the first of a new one
     Recover(Recover),
     /// Backups in a folder or a cloud: on demand, on a schedule, with retention

@@ -1,26 +1,28 @@
 //! `backup`: between the member that streams and the place that keeps ([`crate::backup`]).
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::File,
     io::Write,
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use chrono::Utc;
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
-use conclave_server::node::datadir::{Building, DataDirError};
+use conclave_proto::{
+    conclave::admin::v1::admin_client::AdminClient,
+    etcdserverpb::{self as pb, kv_client::KvClient},
+};
+use conclave_server::restore::Until;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::Streaming;
 
-use super::{Session, ask, backup_run, endpoint, restore, serializable};
+use super::{Session, ask, backup_restore, backup_run, endpoint, serializable, snapshot::Part};
 use crate::{
     backup::{
-        Access, Catalog, Kept, Manifest, Name, Place, Plan, Rules, Source, Taking, catalog, named, newest, plan, read,
-        sweep,
+        Access, Catalog, Chains, Increment, Kept, Keys, Manifest, Name, Place, Plan, Rules, Source, Taking, catalog,
+        named, newest, plan, read, read_increments, sweep,
     },
-    cli::{self, Backup, Globals, NewMember},
+    cli::{self, Backup, Globals},
     client::{Client, Deadline, Endpoint, Repeat},
     failure::{Failure, code},
     print::{Format, Progress, draw, emit, humanize, quote},
@@ -34,7 +36,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             let session = Session::new(globals)?;
             // Opened first: of a backup that is there nobody is to hear that it failed.
             let note = (!manifest.is_empty()).then(|| File::create(&manifest)).transpose()?;
-            let made = create(&session, &place, &taken, &mut Stop::new()?).await?;
+            let made = create(&session, &place, &taken, None, &mut Stop::new()?).await?;
             if let Some(mut note) = note {
                 note.write_all(&made.manifest.encode())?;
             }
@@ -50,11 +52,11 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             no_more("list", &args)?;
             let format = Format::parse(&globals.write_out)?;
             let place = open("list", "--from", &from.from, &from.store)?;
-            list(format, &catalog(&place).await?)
+            list(format, &catalog(&place).await?, &Chains::list(&place).await?)
         }
-        Backup::Verify { args, from, all } => {
+        Backup::Verify { args, from, all, trial_in } => {
             let place = open("verify", "--from", &from.from, &from.store)?;
-            verify(&place, &args, all).await
+            verify(&place, &args, all, trial_in.as_deref()).await
         }
         Backup::Fetch { args, from } => {
             let place = open("fetch", "--from", &from.from, &from.store)?;
@@ -67,14 +69,14 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             fetch(&place, &manifest, Path::new(file)).await?;
             emit(format!("{} saved at {file}\n", manifest.name).as_bytes())
         }
-        Backup::Restore { args, from, member, once } => {
+        Backup::Restore { args, from, member, moment, once } => {
             let name = match args.as_slice() {
                 [] => None,
                 [name] => Some(name.as_str()),
                 _ => return Err(Failure::bad_args("backup restore expects at most one name")),
             };
             let place = open("restore", "--from", &from.from, &from.store)?;
-            restore(globals, &place, name, &member, once).await
+            backup_restore::run(globals, &place, (name, &moment), &member, once).await
         }
         Backup::Prune { args, from, keep, dry_run, verify } => {
             no_more("prune", &args)?;
@@ -116,7 +118,8 @@ fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Plac
         cacert: store.store_cacert.clone(),
         skip_tls_verify: store.store_insecure_skip_tls_verify,
     };
-    let place = Place::open(url, &access)?;
+    let mut place = Place::open(url, &access)?;
+    place.keys = store.encryption_key_file.as_deref().map(Keys::read).transpose()?.unwrap_or_default();
     if place.is_folder() {
         // Whoever reads a backup has every key and value of the cluster.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -176,6 +179,7 @@ pub(super) async fn create(
     session: &Session,
     place: &Place,
     taken: &cli::Taken,
+    chain: Option<String>,
     stop: &mut Stop,
 ) -> Result<Made, Failure> {
     let stale = serializable(&taken.consistency)?;
@@ -184,7 +188,7 @@ pub(super) async fn create(
         stream = first_that_streams(session, stale) => stream?,
         () = stop.called() => return Err(interrupted()),
     };
-    let mut taking = Taking::new(place, stream.source.clone(), Utc::now(), rand::random());
+    let mut taking = Taking::new(place, Source { chain, ..stream.source.clone() }, Utc::now(), rand::random());
     let mut progress = Progress::new();
     let passed = tokio::select! {
         passed = pass(&mut stream, &mut taking, &mut progress) => passed,
@@ -298,7 +302,7 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }
     }
-    let asked = ask!(client, by Deadline::NEVER, Repeat::Yes, MaintenanceClient.snapshot, pb::SnapshotRequest {});
+    let asked = ask!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {});
     let mut rest = asked.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
     let refused = |why: String| failed(Failure::new(code::INTERRUPTED, why));
     let first = match deadline.limit(rest.message()).await {
@@ -317,12 +321,13 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
         revision: header.revision,
         server_version: first.version.clone(),
         estimate: first.remaining_bytes.saturating_add(first.blob.len() as u64),
+        chain: None,
     };
     Ok(Stream { endpoint, source, first: Some(first), rest, _client: client })
 }
 
 /// The backup of this name, or the newest one.
-async fn one(place: &Place, name: Option<&str>) -> Result<Manifest, Failure> {
+pub(super) async fn one(place: &Place, name: Option<&str>) -> Result<Manifest, Failure> {
     let Some(text) = name else {
         return newest(place).await?.ok_or_else(|| {
             Failure::new(code::ERROR, format!("{} holds no backup that can be used", place.shown()))
@@ -351,7 +356,7 @@ async fn judge(place: &Place, manifest: &Manifest) -> Result<(), Failure> {
     done
 }
 
-async fn verify(place: &Place, args: &[String], all: bool) -> Result<(), Failure> {
+async fn verify(place: &Place, args: &[String], all: bool, trial_in: Option<&Path>) -> Result<(), Failure> {
     let manifests = match (args, all) {
         ([], false) => vec![one(place, None).await?],
         ([name], false) => vec![one(place, Some(name)).await?],
@@ -364,22 +369,41 @@ async fn verify(place: &Place, args: &[String], all: bool) -> Result<(), Failure
                 bad += 1;
             }
             let good: Vec<Manifest> = catalog.good().cloned().collect();
-            return verify_all(place, &good, bad).await;
+            return verify_all(place, &good, bad, trial_in).await;
         }
         _ => return Err(Failure::bad_args("backup verify expects at most one name, or --all")),
     };
-    verify_all(place, &manifests, 0).await
+    verify_all(place, &manifests, 0, trial_in).await
 }
 
-async fn verify_all(place: &Place, manifests: &[Manifest], mut bad: usize) -> Result<(), Failure> {
-    for manifest in manifests {
-        match judge(place, manifest).await {
-            Ok(()) => {
-                let Manifest { name, revision, cluster, keys, archive, .. } = manifest;
-                let size = humanize(archive.bytes);
-                let text = format!("{name} is sound: revision {revision} of cluster {cluster}, {keys} keys, {size}\n");
-                emit(text.as_bytes())?;
-            }
+/// A backup and its increments up to the entry `next`, behind which another one that is verified goes on.
+async fn verify_one(place: &Place, chains: &Chains, manifest: &Manifest, next: u64) -> Result<String, Failure> {
+    judge(place, manifest).await?;
+    let Manifest { name, revision, cluster, keys, archive, .. } = manifest;
+    let mut text =
+        format!("{name} is sound: revision {revision} of cluster {cluster}, {keys} keys, {}", humanize(archive.bytes));
+    let behind = chains.leading(manifest, Until::End)?;
+    let behind = &behind[..behind.len().min(behind.partition_point(|one| one.last < next) + 1)];
+    read_increments(place, manifest, behind, |_| Ok(())).await?;
+    text.extend(behind.last().map(|end| format!("; so are its increments up to revision {}", end.revision)));
+    Ok(text)
+}
+
+async fn verify_all(
+    place: &Place,
+    manifests: &[Manifest],
+    mut bad: usize,
+    trial_in: Option<&Path>,
+) -> Result<(), Failure> {
+    let chains = Chains::list(place).await?;
+    for (at, manifest) in manifests.iter().enumerate() {
+        let next = manifests[at + 1..].iter().find(|next| next.chain == manifest.chain);
+        let verified = match trial_in {
+            Some(folder) => backup_restore::rehearse(place, manifest, folder).await,
+            None => verify_one(place, &chains, manifest, next.map_or(u64::MAX, |next| next.index)).await,
+        };
+        match verified {
+            Ok(text) => emit((text + "\n").as_bytes())?,
             Err(failure) if manifests.len() == 1 && bad == 0 => return Err(failure),
             Err(failure) => {
                 eprint!("{failure}");
@@ -394,58 +418,21 @@ async fn verify_all(place: &Place, manifests: &[Manifest], mut bad: usize) -> Re
 }
 
 /// Gets a backup into a file, which has its name once all of it was judged and is on disk.
-async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
-    let cannot = |what: &str, error: std::io::Error| {
-        Failure::new(code::ERROR, format!("cannot {what} {}: {error}", file.display()))
-    };
+pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
+    let cannot = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
     if file.symlink_metadata().is_ok() {
         return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Nothing is written over."));
     }
-    let part = PathBuf::from(format!("{}.part", file.display()));
-    let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part);
-    let mut out = opened.map_err(|error| cannot("write", error))?;
+    let mut part = Part::begin(file)?;
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
     let got = read(place, manifest, |bytes, left| {
         progress.show(total - left, left);
-        out.write_all(bytes).map_err(|error| cannot("write", error))
+        part.file.write_all(bytes).map_err(cannot)
     })
     .await;
     progress.end();
-    let done = got.and_then(|()| {
-        out.sync_all().map_err(|error| cannot("write", error))?;
-        fs::rename(&part, file).map_err(|error| cannot("write", error))?;
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| cannot("sync", error))
-    });
-    if done.is_err() {
-        let _ = fs::remove_file(&part);
-    }
-    done
-}
-
-/// By way of a file, since an archive is judged as a whole before anything is made of it.
-async fn restore(
-    globals: &Globals,
-    place: &Place,
-    name: Option<&str>,
-    member: &NewMember,
-    once: bool,
-) -> Result<(), Failure> {
-    let folder = restore::folder(member);
-    match Building::may_begin(&folder) {
-        Err(DataDirError::Occupied(_)) if once => {
-            return emit(format!("{} holds a member, and stays as it is\n", folder.display()).as_bytes());
-        }
-        Err(error) => return Err(restore::failure(&error.into())),
-        Ok(()) => {}
-    }
-    let manifest = one(place, name).await?;
-    let file = PathBuf::from(format!("{}.restoring", folder.display()));
-    // Of an attempt that was killed.
-    let _ = fs::remove_file(&file);
-    let done = fetch(place, &manifest, &file).await.and_then(|()| restore::make(globals, &file, false, member));
-    let _ = fs::remove_file(&file);
-    done
+    got?;
+    part.finish()
 }
 
 async fn prune(place: &Place, rules: Rules, dry_run: bool, verify: bool) -> Result<(), Failure> {
@@ -458,8 +445,21 @@ async fn prune(place: &Place, rules: Rules, dry_run: bool, verify: bool) -> Resu
         plan.keep.iter().for_each(|(name, why)| text += &line("keep", name, why.text()));
         return emit(text.as_bytes());
     }
-    sweep(place, &plan, |name| emit(format!("deleted {name}\n").as_bytes())).await?;
+    carry_out(place, &plan, |what| emit(format!("deleted {what}\n").as_bytes())).await?;
     emit(format!("{} backups kept, {} deleted\n", plan.keep.len(), plan.delete.len()).as_bytes())
+}
+
+/// Deletes the backups, and then the increments that none needs any more.
+pub(super) async fn carry_out(
+    place: &Place,
+    plan: &Plan,
+    gone: impl Fn(String) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    sweep(place, plan, |name| gone(name.to_string())).await?;
+    match Chains::list(place).await?.sweep(place, &catalog(place).await?, Utc::now()).await? {
+        0 => Ok(()),
+        count => gone(format!("{count} increments")),
+    }
 }
 
 /// What may go. With `verify` the newest good one of each cluster is read first: if that is not sound, the older ones are
@@ -477,7 +477,25 @@ pub(super) async fn decide(place: &Place, rules: Rules, verify: bool) -> Result<
     Ok(plan)
 }
 
-fn list(format: Format, catalog: &Catalog) -> Result<(), Failure> {
+/// For each chain its oldest backup and its last increment: every point between them can be restored.
+fn spans<'c>(catalog: &'c Catalog, chains: &Chains) -> Vec<(&'c Manifest, Increment)> {
+    let mut seen = std::collections::BTreeSet::new();
+    let oldest = catalog.good().filter(|backup| seen.insert(&backup.chain));
+    oldest
+        .filter_map(|backup| Some((backup, *chains.of(backup).last().filter(|end| end.last > backup.index)?)))
+        .collect()
+}
+
+fn span_text((from, to): &(&Manifest, Increment)) -> String {
+    format!("any point from revision {} ({:?}) to {} ({:?})\n", from.revision, from.created, to.revision, to.time)
+}
+
+fn span_json((from, to): &(&Manifest, Increment)) -> serde_json::Value {
+    serde_json::json!({ "from": from.name, "to_revision": to.revision, "to_time": to.time })
+}
+
+fn list(format: Format, catalog: &Catalog, chains: &Chains) -> Result<(), Failure> {
+    let spans = spans(catalog, chains);
     let unfinished = catalog.unfinished.iter().map(|(name, _)| name.to_string());
     let text = match format {
         Format::Simple => {
@@ -494,7 +512,7 @@ fn list(format: Format, catalog: &Catalog) -> Result<(), Failure> {
                 };
             }
             unfinished.for_each(|name| text += &format!("{name}, unfinished\n"));
-            text
+            text + &spans.iter().map(span_text).collect::<String>()
         }
         Format::Json => {
             let good: Vec<&Manifest> = catalog.good().collect();
@@ -506,7 +524,10 @@ fn list(format: Format, catalog: &Catalog) -> Result<(), Failure> {
                 })
                 .collect();
             let unfinished: Vec<String> = unfinished.collect();
-            format!("{}\n", serde_json::json!({ "backups": good, "damaged": damaged, "unfinished": unfinished }))
+            let spans: Vec<_> = spans.iter().map(span_json).collect();
+            serde_json::json!({ "backups": good, "damaged": damaged, "unfinished": unfinished, "spans": spans })
+                .to_string()
+                + "\n"
         }
         Format::Table => {
             let row = |name: &Name, cells: [String; 4]| [vec![name.to_string()], cells.to_vec()].concat();

@@ -43,7 +43,9 @@ mod user;
 
 mod alarm;
 mod backup;
+mod backup_restore;
 mod backup_run;
+mod backup_ship;
 mod bench;
 mod check;
 mod cluster;
@@ -55,6 +57,7 @@ mod examine;
 mod load;
 mod member;
 mod move_leader;
+mod moving;
 mod recover;
 mod restore;
 mod snapshot;
@@ -96,7 +99,8 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Edit(args) => edit::run(globals, args).await,
         Command::Txn(args) => txn::run(globals, &args).await,
         Command::Watch(args) => watch::run(globals, args).await,
-        Command::MakeMirror(args) => mirror::run(globals, args).await,
+        Command::Mirror(args) => mirror::run(globals, args).await,
+        Command::MakeMirror(args) => mirror::make(globals, args).await,
         Command::Compaction(args) => compaction::run(globals, &args).await,
         Command::Lease(command) => lease::run(globals, command).await,
         Command::Lock(args) => lock::run(globals, args).await,
@@ -119,6 +123,8 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Defrag(args) => defrag::run(globals, &args).await,
         Command::Downgrade(command) => downgrade::run(globals, command).await,
         Command::Snapshot(command) => snapshot::run(globals, command).await,
+        Command::Import(command) => moving::import(globals, command),
+        Command::Export(command) => moving::export(&command),
         Command::Recover(args) => recover::run(globals, &args).await,
         Command::Backup(command) => backup::run(globals, command).await,
         Command::Debug(command) => debug::run(&command),

@@ -1,81 +1,86 @@
 //! `snapshot restore`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use conclave_server::{
     config,
     node::{InitialMember, StartError, datadir::DataDirError},
-    restore::{RestoreFailed, Restored, Stage},
+    restore::{Restore, RestoreFailed, Restored, Source, Stage},
 };
 
 use crate::{
-    cli::{Globals, NewMember, Restore},
+    cli::{self, Globals, NewMember},
     failure::{Failure, code},
     print::{Format, Progress, emit, humanize, quote},
 };
 
-pub(super) fn run(globals: &Globals, given: &Restore) -> Result<(), Failure> {
+pub(super) fn run(globals: &Globals, given: &cli::Restore) -> Result<(), Failure> {
     let [file] = given.args.as_slice() else {
         return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
     };
-    make(globals, file, given.skip_hash_check, &given.member)
+    make(globals, &Restore { file: file.clone(), bare: given.skip_hash_check, ..work(&given.member)? }, None)
 }
 
-/// Where the member's data goes.
-pub(super) fn folder(member: &NewMember) -> PathBuf {
-    if member.data_dir.as_os_str().is_empty() {
-        return PathBuf::from(format!("{}.etcd", member.name));
-    }
-    member.data_dir.clone()
-}
-
-/// Makes the member's folder from an archive. `bare`: it may lack the digest at its end.
-pub(super) fn make(globals: &Globals, file: &Path, bare: bool, member: &NewMember) -> Result<(), Failure> {
+/// All but where the state comes from.
+pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     if member.bump_revision == 0 && member.mark_compacted {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
             .hint("History that is kept is not compacted: give --bump-revision, or leave --mark-compacted out."));
     }
+    let named = Some(member.data_dir.clone()).filter(|folder| !folder.as_os_str().is_empty());
+    Ok(Restore {
+        data_dir: named.unwrap_or_else(|| format!("{}.etcd", member.name).into()),
+        name: member.name.clone(),
+        initial: initial(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)?,
+        token: member.initial_cluster_token.clone(),
+        bump: member.bump_revision,
+        ..Restore::default()
+    })
+}
+
+/// `--initial-cluster`, in which the member of this name has these URLs.
+pub(super) fn initial(name: &str, all: &str, own: &str) -> Result<Vec<InitialMember>, Failure> {
+    let all = config::initial_cluster(name, all, own).map_err(Failure::bad_args)?.into_iter();
+    Ok(all
+        .map(|(name, urls)| InitialMember { name, peer_urls: urls.iter().map(ToString::to_string).collect() })
+        .collect())
+}
+
+/// Reads all of a file. `bare`: it may lack the digest at its end.
+pub(super) fn check(file: &Path, bare: bool) -> Result<Source, Failure> {
+    let mut progress = Progress::new();
+    let checked = Source::check(file, bare, &mut |at, total| progress.show(at, total.saturating_sub(at)));
+    progress.end();
+    checked.map_err(|bad| failure(&bad.into()))
+}
+
+/// Makes the member's folder, of a file that may have been checked already.
+pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -> Result<(), Failure> {
     let format = Format::parse(&globals.write_out)?;
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
-    let initial = config::initial_cluster(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)
-        .map_err(Failure::bad_args)?;
-    let url = |url: &config::Url| url.to_string();
-    let initial =
-        initial.into_iter().map(|(name, urls)| InitialMember { name, peer_urls: urls.iter().map(url).collect() });
-    let work = conclave_server::restore::Restore {
-        file: file.to_owned(),
-        bare,
-        data_dir: folder(member),
-        name: member.name.clone(),
-        initial: initial.collect(),
-        token: member.initial_cluster_token.clone(),
-        bump: member.bump_revision,
+    let mut progress = Progress::new();
+    let show =
+        &mut |stage: Stage, at, total| progress.say(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)));
+    let done = match checked {
+        Some(source) => work.make(source, show),
+        None => work.run(show),
     };
-    let (mut progress, mut last) = (Progress::new(), Stage::Checking);
-    let done = work.run(&mut |stage, at, total| {
-        if stage != last {
-            progress.end();
-            last = stage;
-        }
-        progress.show(at, total - at.min(total));
-    });
     progress.end();
     let restored = done.map_err(|error| failure(&error))?;
     match format {
         Format::Json => emit(json(&restored).as_bytes()),
-        _ => emit(simple(&restored, &work).as_bytes()),
+        _ => emit(simple(&restored, work).as_bytes()),
     }
 }
 
 pub(super) fn failure(error: &RestoreFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
     match error {
-        RestoreFailed::File(bad) if bad.is_no_archive() => failure.hint(
-            "Only what a Conclave member streamed can be restored, by `conclavectl snapshot save` or etcdctl's; of a \
-             snapshot of etcd, `etcdutl` knows more.",
-        ),
+        RestoreFailed::File(bad) if bad.is_no_archive() => {
+            failure.hint("It is no file of etcd either. `snapshot save` and `backup fetch` write what can be restored.")
+        }
         RestoreFailed::File(_) => {
             failure.hint("Nothing was written. `conclavectl snapshot verify` checks other backups.")
         }
@@ -89,10 +94,10 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
     }
 }
 
-fn simple(restored: &Restored, work: &conclave_server::restore::Restore) -> String {
+fn simple(restored: &Restored, work: &Restore) -> String {
     let Restored { cluster, member, members, origin, held } = restored;
     let mut text = format!(
-        "Restored {} ({} keys, {} leases, {}) to {}\nmember {:x} of the new cluster {:x}; the backup was of cluster {:x}\n",
+        "Restored {} ({} keys, {} leases, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
         work.file.display(),
         held.keys,
         held.leases,
@@ -100,7 +105,11 @@ fn simple(restored: &Restored, work: &conclave_server::restore::Restore) -> Stri
         work.data_dir.display(),
         member.0,
         cluster.0,
-        origin.cluster.0,
+        if origin.cluster.0 == 0 {
+            String::new()
+        } else {
+            format!("; the backup was of cluster {:x}", origin.cluster.0)
+        },
     );
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
@@ -108,8 +117,16 @@ fn simple(restored: &Restored, work: &conclave_server::restore::Restore) -> Stri
         text +=
             &format!("revision {}, of the backup's {}; what was before is compacted\n", origin.began, origin.revision);
     }
-    if held.alarms > 0 {
-        text += &format!("{} alarms of the old members were not restored\n", held.alarms);
+    if origin.index > held.point.index {
+        text += &format!(
+            "{} entries were applied behind revision {}\n",
+            origin.index.0 - held.point.index.0,
+            held.point.revision
+        );
+    }
+    for alarm in &held.alarms {
+        let name = alarm.kind.name().unwrap_or("of an unknown type");
+        text += &format!("the alarm {name} stood for the old member {:x}, and was not restored\n", alarm.member.0);
     }
     if members.len() > 1 {
         text +=

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use super::{
-    Api, Body, Method, Shape, admin, alarm,
+    Api, Appetite, Body, Method, Shape, admin, alarm,
     audit::{Origin, Record},
     auth, cluster, downgrade, election, frame,
     frame::{Framed, Messages},
@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     error::{Code, Error},
+    node::BackupFormat,
     tls,
 };
 
@@ -68,8 +69,8 @@ pub fn stream(body: Body) -> Response<Body> {
 }
 
 impl Api {
-    /// Answers a request on the gRPC side of the port, whatever it holds.
-    pub async fn call<B>(self: Rc<Self>, request: Request<B>) -> Response<Body>
+    /// Answers a request on the gRPC side of the port, whatever it holds. `appetite`: that of its connection.
+    pub async fn call<B>(self: Rc<Self>, request: Request<B>, appetite: Option<Appetite>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
@@ -85,7 +86,7 @@ impl Api {
             .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(&parts)));
         let mut tally = Tally::start(&self.calls, method, record.clone(), span);
         let metadata = match self.welcome(method, &parts, record) {
-            Ok(metadata) => metadata,
+            Ok(metadata) => Metadata { appetite, ..metadata },
             Err(status) => {
                 tally.end(Err(&status));
                 if method.shape() == Shape::Unary {
@@ -130,7 +131,10 @@ impl Api {
         let status = self.handle.status();
         // A learner's Range is decided when its request is read: serializable ones are allowed.
         let own = matches!(method, Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates);
-        if status.learner && !own && !matches!(method, Method::Status | Method::Range | Method::Snapshot) {
+        if status.learner
+            && !own
+            && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
+        {
             return Err(Error::NotSupportedForLearner.into());
         }
         // Clients take this for a member that is about to go, and ask another one.
@@ -196,6 +200,7 @@ impl Api {
             Method::AdminCertificates => admin::certificates(self, message),
             Method::AdminSetQuota => quotas::set(self, message, metadata).await,
             Method::AdminQuotas => quotas::list(self, message).await,
+            Method::AdminLog => snapshot::log(self, message).await,
             Method::PutNumbered => kv::put_numbered(self, message, metadata).await,
             Method::LockAcquire => locks::acquire(self, message, metadata).await,
             Method::LockRelease => locks::release(self, message, metadata).await,
@@ -232,7 +237,8 @@ impl Api {
                     Method::LeaseKeepAlive => lease::keep_alive(&self, messages, &metadata, &out).await,
                     Method::SessionHold => session::hold(&self, messages, &metadata, &out).await,
                     Method::RangeStream => range_stream::range_stream(&self, messages, &metadata, &out).await,
-                    Method::Snapshot => snapshot::snapshot(&self, messages, &out).await,
+                    Method::Snapshot => snapshot::stream(&self, BackupFormat::Etcd, messages, &out).await,
+                    Method::AdminArchive => snapshot::stream(&self, BackupFormat::Archive, messages, &out).await,
                     Method::Observe => election::observe(&self, messages, &metadata, &out).await,
                     Method::HealthWatch => health::watch(&self, messages, &out).await,
                     other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),

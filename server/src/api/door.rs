@@ -88,6 +88,8 @@ pub(super) fn need(method: Method) -> Need {
         | Method::AdminCertificates
         | Method::AdminSetQuota
         | Method::AdminQuotas
+        | Method::AdminArchive
+        | Method::AdminLog
         | Method::AuthEnable
         | Method::AuthDisable
         | Method::UserAdd

@@ -49,6 +49,7 @@ pub(super) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result
     state::check_put(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Put(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
     let answer = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
     Ok(answered!(api, answer, Put))
 }
@@ -60,6 +61,7 @@ pub(super) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) 
     state::check_put(&put)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::PutBelow(&put)).await?;
+    let _portion = metadata.portion(api, size)?;
     let command = command::Kind::PutNumbered(PutNumbered { put: Some(put) });
     let reply = headed!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
     // Told again it is the revision of the first time.
@@ -73,6 +75,7 @@ pub(super) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
     state::check_delete_range(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
     let answer = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
     Ok(answered!(api, answer, DeleteRange))
 }
@@ -87,6 +90,7 @@ pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     }
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
     let answer = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
     let response = headed!(api, answer, Txn);
     if let Some(record) = &metadata.record {

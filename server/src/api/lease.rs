@@ -27,6 +27,7 @@ const MAX_RENEWALS: usize = 256;
 
 pub(super) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseGrantRequest = frame::decode(message)?;
+    let _portion = metadata.portion(api, 0)?;
     Ok(frame::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
 }
 

@@ -10,7 +10,12 @@ use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::Caller;
 use http::{HeaderMap, HeaderValue};
 
-use super::{Method, Shape, audit::Record, status::Status};
+use super::{
+    Api, Method, Shape,
+    audit::Record,
+    fairness::{Appetite, Portion},
+    status::Status,
+};
 use crate::{
     error::{Code, Error},
     metrics::Calls,
@@ -34,6 +39,8 @@ pub(super) struct Metadata {
     pub(super) certified: Option<String>,
     /// Of a Watch call: the watchers that its connection has already.
     pub(super) crowd: Option<Crowd>,
+    /// Of its connection.
+    pub(super) appetite: Option<Appetite>,
     /// What the audit log is to know of the call, if there is one.
     pub(super) record: Option<Rc<Record>>,
 }
@@ -56,8 +63,14 @@ impl Metadata {
             caller: None,
             certified: None,
             crowd: None,
+            appetite: None,
             record: None,
         })
+    }
+
+    /// Counts a write of so many bytes as its connection's, for as long as what is returned lives.
+    pub(super) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
+        self.appetite.as_ref().map(|appetite| appetite.take(bytes, api.handle.room_for_writes())).transpose()
     }
 }
 

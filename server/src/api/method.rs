@@ -121,6 +121,8 @@ methods! {
         AdminCertificates = "Certificates" Unary,
         AdminSetQuota = "SetQuota" Unary,
         AdminQuotas = "Quotas" Unary,
+        AdminArchive = "Archive" ServerStream,
+        AdminLog = "Log" Unary,
     }
     "grpc.health.v1.Health" {
         HealthCheck = "Check" Unary,

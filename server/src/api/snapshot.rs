@@ -1,10 +1,8 @@
-//! Snapshot: the whole state of this member as one archive, in the frame that etcd's tools take for a snapshot's.
-//!
-//! `etcdctl snapshot save` stores it, with its digest; what is inside is Conclave's archive (`docs/disk-format.md`), not
-//! etcd's file, so `etcdutl` cannot look into it. `conclavectl snapshot` can.
+//! What backups are made of: the whole state of this member as etcd's file (`Maintenance.Snapshot`) or as an archive
+//! (`Admin.Archive`), and the entries that were applied to it (`Admin.Log`).
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
+use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
 use super::{
     Api,
@@ -13,44 +11,52 @@ use super::{
     status::Status,
 };
 use crate::{
-    node::Backup,
-    snapshot::{Chunk, Saving},
+    error::Code,
+    node::{
+        BackupFormat,
+        log::{EntryKind, LogEntry},
+    },
+    types::LogIndex,
 };
 
-pub(super) async fn snapshot<B>(api: &Api, mut messages: Messages<B>, out: &Outgoing) -> Result<(), Status>
+pub(super) async fn stream<B>(
+    api: &Api,
+    format: BackupFormat,
+    mut messages: Messages<B>,
+    out: &Outgoing,
+) -> Result<(), Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     let _: pb::SnapshotRequest = frame::decode_streamed(messages.only().await?)?;
-    let mut backup = api.handle.backup()?;
+    let mut backup = api.handle.backup(format)?;
     // Of the store, as etcd's clients know versions.
     let version = api.handle.agreed().cluster.map_or(String::new(), |version| version.to_string());
-    // How long the archive will be is known when it is made. The store's size is near it, and only shown.
-    let size = api.handle.size();
-    let mut header = Some(api.header(backup.meta().revision, api.handle.status().term));
-    let (mut saving, mut sent, mut number) = (Saving::new(), 0, 0);
-    loop {
-        let chunk: Option<Chunk>;
-        (backup, chunk) = api.readers.run(move || read(backup, number)).await?;
-        let Some(chunk) = chunk else { break };
-        saving.pass(&chunk.bytes);
-        sent += chunk.bytes.len() as u64;
-        number += 1;
-        let response = pb::SnapshotResponse {
-            header: header.take(),
-            remaining_bytes: size.in_use.saturating_sub(sent).max(1),
-            blob: chunk.bytes,
-            version: version.clone(),
-        };
+    let mut header = Some(api.header(backup.revision, api.handle.status().term));
+    while let Some((blob, remaining_bytes)) = backup.pieces.recv().await {
+        let response = pb::SnapshotResponse { header: header.take(), remaining_bytes, blob, version: version.clone() };
         out.send(frame::encode(&response)).await;
-        tokio::time::sleep(backup.rest(api.handle.read_view().applied)).await;
     }
-    let response = pb::SnapshotResponse { header: None, remaining_bytes: 0, blob: Bytes::from(saving.end()), version };
-    out.send(frame::encode(&response)).await;
     Ok(())
 }
 
-fn read(mut backup: Backup, number: u64) -> (Backup, Option<Chunk>) {
-    let chunk = backup.chunk(number);
-    (backup, chunk)
+pub(super) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: admin::LogRequest = frame::decode(message)?;
+    let view = api.handle.linearizable().await?;
+    let (handle, applied) = (api.handle.clone(), view.applied);
+    let first = if request.first == 0 { applied } else { LogIndex(request.first) };
+    let Some(entries) = api.readers.run(move || handle.entries(first, applied)).await? else {
+        return Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry"));
+    };
+    let entry = |LogEntry { index, term, kind, data }| admin::LogEntry {
+        index: index.0,
+        term: term.0,
+        membership: kind != EntryKind::Normal,
+        data,
+    };
+    Ok(frame::encode(&admin::LogResponse {
+        header: Some(api.header(view.position.revision, api.handle.status().term)),
+        applied_index: applied.0,
+        entries: entries.into_iter().map(entry).collect(),
+    }))
 }

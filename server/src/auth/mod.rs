@@ -34,7 +34,7 @@ mod tokens;
 
 pub use change::*;
 pub use rights::{Access, Rights};
-pub use table::{Status, User, role, roles, status, user, users};
+pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
 pub use tokens::{Issued, TokenHash, Tokens};
 
 /// The user without whom nothing is enabled, and the role that may do everything.

@@ -95,15 +95,15 @@ fn names(read: &impl Read, prefix: &[u8]) -> Vec<String> {
     found
 }
 
-pub(super) fn put_status(batch: &mut Batch, status: Status) {
+pub fn put_status(batch: &mut Batch, status: Status) {
     batch.put(&Key::AuthStatus, encode_status(status));
 }
 
-pub(super) fn put_user(batch: &mut Batch, name: &str, user: &User) {
+pub fn put_user(batch: &mut Batch, name: &str, user: &User) {
     batch.put(&Key::User(name.as_bytes()), encode_user(user));
 }
 
-pub(super) fn put_role(batch: &mut Batch, name: &str, permissions: &[Permission]) {
+pub fn put_role(batch: &mut Batch, name: &str, permissions: &[Permission]) {
     batch.put(&Key::Role(name.as_bytes()), encode_role(permissions));
 }
 

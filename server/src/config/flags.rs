@@ -280,6 +280,10 @@ flags! {
             "Most bytes of log kept for members that lag; who is further behind gets the whole state.";
         "log-segment-bytes" Number, "67108864", Works,
             "Size of a file of the log. It is cut by whole files; no request may be larger than half of one.";
+        "scrub-interval" Duration, "24h", Works,
+            "How often log and store are read from the disk, in the background, to find damage early; 0s: never.";
+        "self-heal" Bool, "true", Works,
+            "A member that finds its state damaged, or not the majority's, ends, and takes theirs when it is started again.";
         "max-open-files" Number, "1024", Works, "Files of the store held open; 0: all.";
         "api-threads" Number, "0", Works, "Threads that serve clients. 0: one per core.";
         "reader-threads" Number, "2", Works, "Threads for long reads.";

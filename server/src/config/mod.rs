@@ -185,8 +185,8 @@ pub enum Mode {
     Resume { cluster: Option<u64>, member: Option<u64> },
 }
 
-/// When members are compared.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// When members are compared, and when one looks at itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {
     /// Before this member serves.
     pub initial: bool,
@@ -194,6 +194,10 @@ pub struct Checks {
     pub periodic: Duration,
     /// At the last compaction, by the leader, so often.
     pub compacted: Option<Duration>,
+    /// All files are read so often; zero for never.
+    pub scrub: Duration,
+    /// A state that is found damaged or different is given up for that of the others.
+    pub heals: bool,
 }
 
 /// How long the raft log is kept.
@@ -461,6 +465,8 @@ fn checks(values: &Values<'_>) -> Result<Checks, String> {
         initial: gates.on("InitialCorruptCheck"),
         periodic: values.duration("corrupt-check-time"),
         compacted: gates.on("CompactHashCheck").then_some(time),
+        scrub: values.duration("scrub-interval"),
+        heals: values.boolean("self-heal"),
     })
 }
 

@@ -87,10 +87,10 @@ fn names() {
 
 #[test]
 fn comparing_members() {
-    assert_eq!(config(&[]).checks, Checks::default());
+    assert!(matches!(config(&[]).checks, Checks { initial: false, periodic: Duration::ZERO, compacted: None, .. }));
     let minute = Some(Duration::from_secs(60));
     let gates = |text: &str| config(&[&format!("--feature-gates={text}")]).checks;
-    assert_eq!(gates("AllAlpha=true"), Checks { initial: true, compacted: minute, ..Checks::default() });
+    assert_eq!(gates("AllAlpha=true"), Checks { initial: true, compacted: minute, ..config(&[]).checks });
     assert_eq!(gates("AllAlpha=true, CompactHashCheck=false").compacted, None);
     assert_eq!(gates("CompactHashCheck=true,LeaseCheckpoint=true").compacted, minute);
     assert_eq!(config(&["--corrupt-check-time=5m"]).checks.periodic, Duration::from_secs(300));

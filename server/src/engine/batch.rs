@@ -31,13 +31,14 @@ pub struct Batch {
     base: Base,
     families: [BTreeMap<Vec<u8>, Option<Bytes>>; Family::ALL.len()],
     bytes: usize,
+    digest: u32,
 }
 
 impl Batch {
     /// An empty batch over `base`, which must be the newest view: there is one writer.
     #[must_use]
     pub fn new(base: View) -> Self {
-        Self { base: Base::new(base, |_| SharedFinders::default()), families: Default::default(), bytes: 0 }
+        Self { base: Base::new(base, |_| SharedFinders::default()), families: Default::default(), bytes: 0, digest: 0 }
     }
 
     pub fn put(&mut self, key: &Key<'_>, value: Bytes) {
@@ -65,6 +66,11 @@ impl Batch {
 
     fn set(&mut self, key: &Key<'_>, value: Option<Bytes>) {
         let encoded = key.encode();
+        // What stands in the other families follows from these, or is written when a batch happens to end.
+        if matches!(key.family(), Family::Log | Family::Leases | Family::Auth | Family::Members) {
+            let digest = crc32c::crc32c_append(crc32c::crc32c(&encoded), value.as_deref().unwrap_or_default());
+            self.digest = self.digest.wrapping_add(digest);
+        }
         let length = encoded.len();
         self.bytes += value.as_ref().map_or(0, Bytes::len);
         match self.families[key.family() as usize].insert(encoded, value) {
@@ -96,6 +102,12 @@ impl Batch {
 
     fn first_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
         self.base.with_dependent(|view, finders| view.first_from(family, at, &mut finders.borrow_mut()))
+    }
+
+    /// The sum of the checksums of its writes. Over several batches it is the same wherever they end.
+    #[must_use]
+    pub fn digest(&self) -> u32 {
+        self.digest
     }
 
     /// Bytes of keys and values held.

@@ -1,6 +1,11 @@
 //! How the store says that it cannot be opened, or that this member cannot go on.
 
-use std::{fmt, io, path::Path};
+use std::{
+    fmt, fs,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::OnceLock,
+};
 
 use crate::failure::{self, Failure};
 
@@ -10,6 +15,14 @@ pub const EXIT_STORE: i32 = 74;
 const ADVICE_CORRUPT: &str = "What is on disk is not what was written: the disk, its controller or the memory of this \
      machine changed it. No answer was given from it and no file was changed. Copy the data folder away, then restore a \
      backup (single member), or remove this member from its cluster and add it again under a new id";
+
+const ADVICE_HEALING: &str = "Start this member again: if the others are a majority without it, it takes their state in \
+     the place of its own. Otherwise restore a backup. The disk, its controller or the memory of this machine may be failing";
+
+/// In the folder of a store that was found damaged while it was used; it holds what was found.
+const NOTE: &str = "damaged";
+/// Where this process would leave it.
+static NOTE_AT: OnceLock<PathBuf> = OnceLock::new();
 
 const ADVICE_SPACE: &str = "The disk is full. Nothing that was acknowledged is lost: free space or grow the volume, then \
      start this member again";
@@ -77,6 +90,9 @@ impl OpenError {
                 ))
             }
             rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => Self::corrupt(path, text),
+            _ if text.contains("No such file") && (text.contains(".sst") || text.contains("MANIFEST")) => {
+                Self::corrupt(path, text)
+            }
             _ if is_full(error) => Self::Full(format!("{}: {text}. {ADVICE_SPACE}", path.display())),
             _ => Self::Io(format!("{}: {text}. {}", path.display(), advice(error))),
         }
@@ -109,11 +125,35 @@ pub fn fatal(context: &str, error: impl fmt::Display) -> ! {
 #[cold]
 pub(super) fn failed(action: &str, error: &rocksdb::Error) -> ! {
     let cause = match error.kind() {
-        rocksdb::ErrorKind::Corruption => "data-damaged",
+        rocksdb::ErrorKind::Corruption => condemn(&format!("cannot {action}: {error}")),
         _ if is_full(error) => "disk-full",
         _ => "disk-failed",
     };
     stop(cause, format!("store: cannot {action}: {error}. {}", advice(error)))
+}
+
+/// From now on [`condemn`] leaves its note with the store in this folder; one that is there is void. The first call counts.
+pub fn note_damage_in(store: &Path) {
+    let _ = (fs::remove_file(store.join(NOTE)), NOTE_AT.set(store.join(NOTE)));
+}
+
+/// What the process before found wrong with the store in this folder.
+#[must_use]
+pub fn condemned(store: &Path) -> Option<String> {
+    fs::read(store.join(NOTE)).ok().map(|note| String::from_utf8_lossy(&note).into_owned())
+}
+
+/// Stops this member for damage that is its own, so that another member's state would heal it. That is not known of what
+/// [`fatal`] is for: a defect of this program would meet all members alike, and all would give up their states.
+#[cold]
+pub fn condemn(found: &str) -> ! {
+    let leave = |path: &PathBuf| {
+        fs::File::create(path)?.write_all(found.as_bytes())?;
+        fs::File::open(path.with_file_name(""))?.sync_all()
+    };
+    // Tests run many stores in one process.
+    let is_noted = !cfg!(test) && NOTE_AT.get().is_some_and(|path| leave(path).is_ok());
+    stop("data-damaged", format!("store: {found}. {}", if is_noted { ADVICE_HEALING } else { ADVICE_CORRUPT }))
 }
 
 fn stop(cause: &'static str, text: String) -> ! {

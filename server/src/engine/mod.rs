@@ -42,6 +42,7 @@ mod manifest;
 mod memory;
 mod recent;
 mod rocks;
+mod scrub;
 mod stores;
 mod tuning;
 
@@ -56,10 +57,11 @@ use bytes::Bytes;
 
 pub use batch::Batch;
 pub use cursor::Cursor;
-pub use fault::{EXIT_STORE, OpenError, fatal};
+pub use fault::{EXIT_STORE, OpenError, condemn, condemned, fatal, note_damage_in};
 pub use history::droppable;
 pub use key::{Family, Key, Malformed, MetaKey};
 pub use memory::{MemoryCounts, MemoryEngine};
+pub use scrub::Scrub;
 
 use crate::types::Revision;
 use batch::Finders;
@@ -321,6 +323,15 @@ impl Engine {
         match &self.store {
             Store::Rocks(stores) => stores.current().compact(piece),
             Store::Memory(_) => {}
+        }
+    }
+
+    /// A reading of all its files, not yet begun; None: it has none.
+    #[must_use]
+    pub fn scrub(&self) -> Option<Scrub> {
+        match &self.store {
+            Store::Rocks(stores) => Some(Scrub::of(&stores.path)),
+            Store::Memory(_) => None,
         }
     }
 

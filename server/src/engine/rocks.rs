@@ -1,4 +1,4 @@
-//! The store on RocksDB. No other file but `stores.rs`, `tuning.rs` and `fault.rs` names the crate.
+//! The store on RocksDB. No other file but `stores.rs`, `scrub.rs`, `tuning.rs` and `fault.rs` names the crate.
 //!
 //! RocksDB's own log is off: the raft log is the log, and each batch carries the applied index. All families are
 //! flushed as one (`atomic_flush`), or after a crash each would come back at another index.

@@ -29,7 +29,7 @@ const NEXT: &str = "next";
 const TABLE_BYTES: u64 = 64 << 20;
 
 pub(super) struct Stores {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     options: EngineOptions,
     cache: Cache,
     current: ArcSwap<Rocks>,
@@ -50,9 +50,8 @@ impl Stores {
 
     /// Opens what is there for reading alone. The notes that RocksDB makes of every opening go to the folder `notes`.
     pub(super) fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
-        let number = Found::look(path)?.number;
         let cache = Cache::new_lru_cache(options.block_bytes());
-        let store = Rocks::open_to_look(&place(path, number), options, &cache, notes)?;
+        let store = Rocks::open_to_look(&current_place(path)?, options, &cache, notes)?;
         Ok(Self::of(path, options, cache, store))
     }
 
@@ -88,6 +87,11 @@ impl Stores {
         self.current.swap(Arc::new(store)).retire();
         remove(&self.path.join(TABLES))
     }
+}
+
+/// Where the store is now.
+pub(super) fn current_place(path: &Path) -> Result<PathBuf, OpenError> {
+    Ok(place(path, Found::look(path)?.number))
 }
 
 /// Where the store of this number is.

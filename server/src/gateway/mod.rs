@@ -119,10 +119,10 @@ impl Gateway {
         // Where one message is all that is asked, the rest is kept until there is an answer: a body that is dropped half read
         // ends its connection.
         let (response, _rest) = if route.method.shape() == Shape::BidiStream {
-            (api.call(request(route, parts, Stream::new(first, asked))).await, None)
+            (api.call(request(route, parts, Stream::new(first, asked)), None).await, None)
         } else {
             let message = Body::whole(first.unwrap_or_else(|| framed(&())));
-            (api.call(request(route, parts, message)).await, Some(asked))
+            (api.call(request(route, parts, message), None).await, Some(asked))
         };
         if response.status() == StatusCode::BAD_REQUEST {
             // Of what is wrong with a gRPC request nothing else can come from here.

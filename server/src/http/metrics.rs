@@ -47,6 +47,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     let mut text = Text::new();
     member(&mut text, handle);
     consensus(&mut text, handle);
+    integrity(&mut text, handle);
     peers(&mut text, handle);
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
@@ -111,6 +112,17 @@ fn member(text: &mut Text, handle: &Handle) {
         let kind = alarm.kind.name().map_or_else(|| alarm.kind.0.to_string(), str::to_owned);
         text.sample(&[("server_id", &format!("{:x}", alarm.member.0)), ("alarm_type", &kind)], 1);
     }
+}
+
+fn integrity(text: &mut Text, handle: &Handle) {
+    let stats = handle.stats();
+    let mut one = |name, kind, help, value: &AtomicU64| text.single(name, kind, help, value.load(Relaxed));
+    let help = "Entries of which a majority made the same as this member.";
+    one("conclave_entries_compared_total", Kind::Counter, help, &stats.entries_compared);
+    one("conclave_scrubs_total", Kind::Counter, "Readings of the whole log and store.", &stats.scrubs);
+    one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub met damage that is not healed.", &stats.damaged);
+    let help = "Times that this member gave up leading because its disk was far slower than the others'.";
+    one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_hand_overs);
 }
 
 fn consensus(text: &mut Text, handle: &Handle) {

@@ -22,10 +22,12 @@ use prost::Message;
 
 use crate::{
     engine::{Engine, EngineOptions, Family, Key, OpenError, Read},
+    etcd_file::Export,
     node::{
         datadir::{DataDir, DataDirError, Identity},
         log::{self, EntryKind, Examined, LogEntry, LogIo, ReadError, RealIo},
     },
+    state::Point,
     types::LogIndex,
 };
 
@@ -109,6 +111,18 @@ pub fn describe(entry: &LogEntry) -> String {
 pub struct State(Engine);
 
 impl State {
+    /// Where it stands; None: within an entry, or in front of the first.
+    #[must_use]
+    pub fn point(&self) -> Option<Point> {
+        Point::of_view(&self.0.view())
+    }
+
+    /// As etcd's file; `point` is [`State::point`].
+    #[must_use]
+    pub fn export(&self, point: Point) -> Export {
+        Export::measure(self.0.view(), point)
+    }
+
     /// Hands the records of a family to `each`, in order, until it says that it has enough.
     pub fn records(&self, family: Family, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
         let view = self.0.view();

@@ -8,7 +8,7 @@ use conclave_proto::mvccpb::KeyValue;
 use super::{
     count, past,
     query::{KeyRange, Span},
-    value::{New, Record, Stored, encode_gone},
+    value::{New, Place, Record, Stored, encode_gone},
 };
 use crate::{
     engine::{Batch, Family, Key, Read},
@@ -198,13 +198,10 @@ impl<'b> Changes<'b> {
         prev
     }
 
-    /// Writes the change under the next sub, and where to find what it superseded, if that is to be found from there.
+    /// Writes the change under the next sub.
     fn log(&mut self, record: Record<'_>) -> Sub {
-        let (revision, sub) = (self.revision, self.next);
-        self.batch.put(&Key::Log { revision, sub }, record.encode());
-        if past::is_indexed(&record) {
-            self.batch.put(&Key::Idx { key: record.key.into(), revision, sub }, Bytes::new());
-        }
+        let sub = self.next;
+        log(self.batch, (self.revision, sub), record);
         self.next = sub.next();
         sub
     }
@@ -231,5 +228,13 @@ impl<'b> Changes<'b> {
         });
         all_there.expect("the changes of a revision that is being made are all there");
         found
+    }
+}
+
+/// Writes a change, and where to find what it superseded, if that is to be found from there.
+pub(super) fn log(batch: &mut Batch, (revision, sub): Place, record: Record<'_>) {
+    batch.put(&Key::Log { revision, sub }, record.encode());
+    if past::is_indexed(&record) {
+        batch.put(&Key::Idx { key: record.key.into(), revision, sub }, Bytes::new());
     }
 }

@@ -67,7 +67,7 @@ pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) ->
 }
 
 /// Asked only of the compacted revision, of which a compaction keeps the changes: so it has none only if it never had any.
-fn changed_anything(read: &impl Read, revision: Revision) -> bool {
+pub(super) fn changed_anything(read: &impl Read, revision: Revision) -> bool {
     let bound = |revision| Key::Log { revision, sub: Sub(0) }.encode();
     read.scan(Family::Log, &bound(revision), Some(&bound(revision.next()))).valid()
 }
@@ -88,7 +88,7 @@ fn tell_what_was_before(changes: &mut [Change]) {
     }
 }
 
-fn change(revision: Revision, sub: Sub, holder: &Bytes, with_prev: bool) -> Change {
+pub(super) fn change(revision: Revision, sub: Sub, holder: &Bytes, with_prev: bool) -> Change {
     let record = Record::decode(holder);
     let key = share(holder, record.key);
     let prev = record.before.filter(|_| with_prev).map(|before| before.key_value(key.clone(), holder));

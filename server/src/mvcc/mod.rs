@@ -63,6 +63,7 @@ mod compact;
 mod feed;
 
 mod combine;
+mod exchange;
 mod hash;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -72,6 +73,7 @@ mod tests;
 
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
+pub use exchange::{Adoption, Order, retell};
 pub use feed::{FeedChunk, feed};
 pub use hash::{HashKv, hash_kv, hash_published};
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};

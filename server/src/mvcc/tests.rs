@@ -497,3 +497,33 @@ fn a_number_of_65_bits_is_refused() {
     let read = [1, 3].map(|last| super::value::Stored::try_decode(&with_lease(last)).map(|stored| stored.lease.0));
     assert_eq!(read, [Some(-1), None]);
 }
+
+/// Whatever it has lived through, a key space that is told to another one answers there as it did.
+#[test]
+fn equals_the_model_after_it_was_retold() {
+    for seed in 0..40 {
+        let mut world = World::new(Engine::memory(), seed);
+        (0..60).for_each(|_| world.step());
+        // Of a key that it changed twice, etcd's list has only what the compacted revision left.
+        world.revision(&[if seed % 2 == 0 {
+            Op::Put(b"a".to_vec(), Vec::new(), 0)
+        } else {
+            Op::Delete(KeyRange::From("b".into()))
+        }]);
+        let compacted = world.at.revision;
+        world.revision(&[Op::Put(b"b".to_vec(), Vec::new(), 0), Op::Delete(KeyRange::From("ab".into()))]);
+        world.compact(compacted.0.max(world.at.compacted.0 + 1));
+        let other = Engine::memory();
+        let (mut batch, mut adoption) = (Batch::new(other.view()), Adoption::new(world.at.compacted));
+        let mut last = (0, Sub(0));
+        retell(&world.engine.view(), world.at, Order::Revisions { memory: seed as usize * 5 }, &mut |change| {
+            assert!(std::mem::replace(&mut last, (change.kv.mod_revision, change.sub)) < last);
+            adoption.add(&mut batch, &change);
+            ControlFlow::Continue(())
+        });
+        other.write(batch);
+        world.engine = other;
+        world.check();
+        run(&mut world, 16);
+    }
+}

@@ -154,6 +154,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         self.shared.stats.applies.record(took);
         Stats::add(&self.shared.stats.applied_entries, count as u64);
+        let mut digests = self.shared.findings.digests();
+        applied.iter().for_each(|one| digests.add(one.index, one.digest));
+        drop(digests);
         self.tell(applied);
     }
 
@@ -194,6 +197,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         tracing::info!(target: "conclave", index, revision, took_ms, "the state is that of another member");
         self.shared.roster.publish(&self.state.read_view().view);
         self.count_leases();
+        self.shared.findings.digests().add(archive.index, None);
         self.tell(Vec::new());
     }
 

@@ -34,8 +34,9 @@ use super::{
     staging::{Session, Staging, StagingFailed},
 };
 use crate::{
+    engine::View,
     mvcc::Published,
-    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Chunk, Sender, ToReceiver, ToSender, Verdict},
+    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Sender, ToReceiver, ToSender, Verdict},
     state::Point,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
@@ -82,7 +83,7 @@ struct Inner {
 }
 
 /// What must stay while an archive is read from its view.
-struct Pin {
+pub(super) struct Pin {
     index: LogIndex,
     compacted: Revision,
 }
@@ -101,39 +102,6 @@ pub struct Outgoing {
 /// give way (`thread::spawn_behind`). Of 0, 0.5 and 1 this one had a newcomer with 1 GiB to copy vote within a minute, at the
 /// p99 of writes of 1.
 const REST: f32 = 0.5;
-
-/// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody.
-const BACKUP_REST: f32 = 1.0;
-
-/// The state as it is published at one moment, to be read at the reader's pace.
-pub struct Backup {
-    archive: Archive,
-    pace: Pace,
-    /// At the last rest.
-    applied: LogIndex,
-    _pin: Arc<Pin>,
-}
-
-impl Backup {
-    #[must_use]
-    pub fn meta(&self) -> &ArchiveMeta {
-        self.archive.meta()
-    }
-
-    /// The chunk with this number; None behind the last one.
-    #[must_use]
-    pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
-        self.archive.chunk(number)
-    }
-
-    /// How long the reader is to leave the machine to clients now, before it takes the next chunk. `applied`: by this member,
-    /// which tells whether anybody writes.
-    #[must_use]
-    pub fn rest(&mut self, applied: LogIndex) -> Duration {
-        let before = std::mem::replace(&mut self.applied, applied);
-        self.pace.due(before == applied)
-    }
-}
 
 /// What an answer of the follower means for the archive that is on its way to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,19 +220,17 @@ impl Archives {
 
     /// Opens what is published now for somebody outside. None: too many are open, or the state is not one that can be
     /// handed on.
-    pub(super) fn backup(&self, cluster: ClusterId, published: &Published) -> Option<Backup> {
+    pub(super) fn backup(&self, published: &Published) -> Option<(View, Point, Arc<Pin>)> {
         let mut inner = self.lock();
         inner.backups.retain(|pin| pin.strong_count() > 0);
         if inner.backups.len() >= MAX_BACKUPS {
             return None;
         }
         let view = published.load();
-        let Point { index, term, revision, compacted, conf_state } = Point::of_view(&view.view)?;
-        let meta = ArchiveMeta { cluster, index, term, revision, conf_state };
-        let pin = Arc::new(Pin { index, compacted });
+        let point = Point::of_view(&view.view)?;
+        let pin = Arc::new(Pin { index: point.index, compacted: point.compacted });
         inner.backups.push(Arc::downgrade(&pin));
-        let archive = Archive::new(view.view.clone(), meta, compacted);
-        Some(Backup { archive, pace: Pace::new(BACKUP_REST), applied: index, _pin: pin })
+        Some((view.view.clone(), point, pin))
     }
 
     /// Raft sends the archive: whoever gets it carries it to the follower. None: it is not open any more.

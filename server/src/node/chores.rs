@@ -28,6 +28,8 @@ pub struct Chores {
     versions: Versions,
     compactor: Option<Compactor>,
     alarm_ms: u64,
+    /// Who was found to differ, until the alarm stands.
+    corrupt: Option<Alarm>,
 }
 
 impl Chores {
@@ -41,7 +43,11 @@ impl Chores {
         downgrade_check_ms: u64,
     ) -> Self {
         let versions = Versions::new(member, level, downgrade_check_ms);
-        Self { member, publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0 }
+        Self { member, publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0, corrupt: None }
+    }
+
+    pub(super) fn found_corrupt(&mut self, member: MemberId) {
+        self.corrupt = Some(Alarm { kind: alarm::Kind::CORRUPT, member });
     }
 
     /// What this member says of itself. `scarce`: its disk has too little room.
@@ -50,9 +56,13 @@ impl Chores {
         let view = published.load_full();
         said.extend(self.versions.publish(now_ms, &view.view));
         let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.member };
-        if scarce && now_ms >= self.alarm_ms && !alarm::all(&view.view).contains(&mine) {
+        let is_news = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
+        self.corrupt = self.corrupt.filter(is_news);
+        if let Some(alarm) =
+            self.corrupt.or(scarce.then_some(mine)).filter(|alarm| now_ms >= self.alarm_ms && is_news(alarm))
+        {
             self.alarm_ms = now_ms + ALARM_MS;
-            said.push(raise(mine));
+            said.push(raise(alarm));
         }
         said
     }

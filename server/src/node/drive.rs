@@ -16,6 +16,7 @@
 mod hand_out;
 mod membership;
 mod rescue;
+mod slow_disk;
 mod withheld;
 
 use std::collections::VecDeque;
@@ -23,7 +24,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 pub use self::rescue::Rescue;
-use self::{hand_out::Ballot, rescue::Rescues, withheld::Withheld};
+use self::{hand_out::Ballot, rescue::Rescues, slow_disk::SlowDisk, withheld::Withheld};
 use super::{
     Ticket,
     asks::{Asks, fresh_ms},
@@ -226,6 +227,8 @@ pub struct Effects {
     pub refused: Vec<(MemberId, &'static str)>,
     /// Since when this member has heard of its leader without a break; as leader, of a quorum. None: it does not.
     pub connected_since_ms: Option<u64>,
+    /// This leader has begun to hand over, because of its disk.
+    pub too_slow: bool,
     /// There is more to do: call again at once, even without input.
     pub more: bool,
     /// Call again by this time, even without input.
@@ -262,6 +265,7 @@ pub struct Driver<Io: LogIo> {
     followers: Followers,
     rescues: Rescues,
     gather: Gather,
+    disk: SlowDisk,
     /// The last step that went to the log thread, and the last one there was.
     submitted: u64,
     durable: u64,
@@ -321,6 +325,7 @@ impl<Io: LogIo> Driver<Io> {
             followers: Followers::default(),
             rescues: Rescues::new(timeout_ms),
             gather: Gather::default(),
+            disk: SlowDisk::new(heartbeat_ms, election_ms),
             submitted: 0,
             durable: 0,
             taken: 0,
@@ -365,6 +370,7 @@ impl<Io: LogIo> Driver<Io> {
         effects.committed = self.withheld.release(self.durable);
         // Taking may have changed what is committed; look again so that what is published is the newest.
         self.changed_late = self.look(&mut effects);
+        effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
         effects.install = self.accepted.take_install();
         effects.wants_archive = self.core.take_wanted_archives();
         effects.fetch = self.core.take_fetches();
@@ -453,6 +459,8 @@ impl<Io: LogIo> Driver<Io> {
                 }
             }
             MessageKind::LeaseAnswer => self.asks.answered(now_ms, message.answers(), &mut effects.told),
+            // The raft thread takes them itself.
+            MessageKind::CompareAsk | MessageKind::CompareAnswer => {}
             // Raft hears of an archive only once it is staged; and of nothing until the log begins behind one that was
             // accepted: messages come again.
             MessageKind::Snapshot => {}

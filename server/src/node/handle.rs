@@ -22,16 +22,18 @@ use tokio::sync::{oneshot, watch};
 use super::{
     Answer, Stats, Status,
     advice::Survey,
-    archives::Backup,
+    backup::{Backup, BackupFormat},
     chores,
     drive::TICK_MS,
     encode, lease_desk,
-    mailbox::{Carrier, Mailbox, Outcome, Ticket},
+    log::{LogEntry, ReadError},
+    mailbox::{Carrier, Load, Mailbox, Outcome, Ticket, Urgency},
     message::{LeaseTime, LeaseWish},
     queue::Queue,
     raft_thread::Event,
     shared::Shared,
     space::Space,
+    thread::stop_process,
 };
 use crate::{
     alarm::{self, Alarm},
@@ -60,6 +62,9 @@ pub(super) struct Limits {
     pub(super) election_ms: u64,
 }
 
+/// Reads a piece of the log, from an index up to one that is left out.
+pub(super) type ReadLog = Arc<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, ReadError> + Send + Sync>;
+
 /// One per api runtime: it owns that runtime's mailbox of answers. Clones share it.
 #[derive(Clone)]
 pub struct Handle {
@@ -67,6 +72,7 @@ pub struct Handle {
     shared: Arc<Shared>,
     events: Arc<Queue<Event>>,
     engine: Engine,
+    log: ReadLog,
     limits: Limits,
 }
 
@@ -76,14 +82,21 @@ impl Handle {
         shared: &Arc<Shared>,
         events: &Arc<Queue<Event>>,
         engine: &Engine,
+        log: ReadLog,
         limits: Limits,
     ) -> Option<(Self, Carrier)> {
         let mailbox = shared.open_mailbox()?;
         let clock = Arc::clone(shared);
         let now_ms = Arc::new(move || clock.now_ms());
         let carrier = Carrier::new(Arc::clone(&mailbox), Arc::clone(events), now_ms);
-        let handle =
-            Self { mailbox, shared: Arc::clone(shared), events: Arc::clone(events), engine: engine.clone(), limits };
+        let handle = Self {
+            mailbox,
+            shared: Arc::clone(shared),
+            events: Arc::clone(events),
+            engine: engine.clone(),
+            log,
+            limits,
+        };
         Some((handle, carrier))
     }
 
@@ -148,7 +161,8 @@ impl Handle {
         if shared.is_stopping() {
             return Err(Error::Stopped);
         }
-        if shared.apply_trails_by() > super::mailbox::MAX_IN_FLIGHT as u64 {
+        let urgency = urgency(&command);
+        if urgency == Urgency::Bulk && shared.apply_trails_by() > super::mailbox::MAX_IN_FLIGHT as u64 {
             return Err(Error::RequestTooManyRequests);
         }
         let mut entry = encode::entry(shared.identity, Ticket(0), shared.term(), idempotency, command);
@@ -161,7 +175,7 @@ impl Handle {
             size = entry.encoded_len();
         }
         let began_ms = shared.coarse_ms();
-        let waiting = self.mailbox.propose(size, self.deadline_ms(), |ticket| {
+        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms(), |ticket| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = ticket.0;
             Bytes::from(entry.encode_to_vec())
@@ -214,9 +228,24 @@ impl Handle {
     ///
     /// # Errors
     /// `RequestTooManyRequests` if as many as are allowed are being read.
-    pub fn backup(&self) -> Result<Backup, Error> {
-        let shared = &self.shared;
-        shared.archives.backup(shared.identity.cluster, &shared.published).ok_or(Error::RequestTooManyRequests)
+    pub fn backup(&self, format: BackupFormat) -> Result<Backup, Error> {
+        Backup::begin(&self.shared, format, self.size().in_use).ok_or(Error::RequestTooManyRequests)
+    }
+
+    /// Applied entries from `first` on, up to `last` or some megabytes; what follows is kept for a while. None: the log does not
+    /// have the first. Blocks.
+    #[must_use]
+    pub fn entries(&self, first: LogIndex, last: LogIndex) -> Option<Vec<LogEntry>> {
+        let read = |from, to| match (self.log)(from, to) {
+            Ok(entries) => Some(entries),
+            Err(ReadError::Cut | ReadError::Unavailable) => None,
+            Err(failed) => stop_process(failed),
+        };
+        // By itself, for who asks has it already, and must get on however large it is.
+        let mut entries = read(first, (first <= last).then(|| first.next())?)?;
+        entries.extend(read(first.next(), last.next())?);
+        self.shared.shipped(first);
+        Some(entries)
     }
 
     /// The newest view, without asking anyone.
@@ -239,6 +268,12 @@ impl Handle {
     #[must_use]
     pub fn proposals_pending(&self) -> usize {
         self.shared.in_flight.proposals()
+    }
+
+    /// What more clients may propose now.
+    #[must_use]
+    pub fn room_for_writes(&self) -> Load {
+        self.shared.in_flight.free(Urgency::Bulk)
     }
 
     /// Room on the disk.
@@ -448,5 +483,14 @@ impl Handle {
             Outcome::Lease(outcome) => outcome,
             Outcome::Answer(_) | Outcome::Read(_) => unreachable!("a slot of a question gets what is known of a lease"),
         }
+    }
+}
+
+fn urgency(command: &command::Kind) -> Urgency {
+    use command::Kind::{Alarm, Compact, LeaseRevoke, MemberJoin, MemberUpdate};
+    match command {
+        LeaseRevoke(_) | Alarm(_) | Compact(_) | MemberUpdate(_) | MemberJoin(_) => Urgency::Urgent,
+        other if state::changes_membership(other) => Urgency::Urgent,
+        _ => Urgency::Bulk,
     }
 }

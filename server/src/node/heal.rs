@@ -2,15 +2,14 @@
 //!
 //! *What heals.* A log that is broken at or below its mark or misses a segment; one that ends below the state's applied
 //! index, or begins above it; a state of which a part is an archive that is gone; a state that is empty, or whose files
-//! cannot be opened (they are put aside as `kv.aside`, once: a second time the member refuses). In each the HardState is
+//! cannot be opened or were condemned while it ran (they stand aside as `kv.aside` until it is healed). In each the HardState is
 //! whole, at least one other member is known, and the state is of no later term than the HardState, which would show that
 //! the HardState itself is an old copy. Everything else is refused as before, and so is everything where this member is
 //! alone: there is nobody to heal it.
 //!
 //! *What does not.* Both slots of the HardState damaged, or its folder empty: the votes are forgotten, and only another
 //! id is safe. Log and state that disagree about the term of an entry: they are not of one member at one time, and
-//! nothing says which of the two, with its HardState, is the right one. Damage of the store that is found only when a
-//! block is read: that stops the process, and the next start finds a store that opens.
+//! nothing says which of the two, with its HardState, is the right one.
 //!
 //! *Life of a recovery*
 //! 1. The transport takes messages, and archives in threads of their own; [`Recovering`] decides about each.
@@ -151,8 +150,7 @@ pub(super) fn diagnose(
     if !curable || !identity.initialised {
         return Err(error);
     }
-    // Without a table of members the start line's is as good, if it is that of this cluster.
-    let members = if state.conf_state().is_empty() { start::founders(config, identity) } else { table(engine) };
+    let members = if state.conf_state().is_empty() { start::remembered(config, dir) } else { table(engine) };
     let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
     if others.is_empty() {
         return Err(error);
@@ -166,6 +164,17 @@ pub(super) fn diagnose(
 /// The store; an empty one where it cannot be opened and others hold all of it. What then follows finds the state lost.
 pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, StartError> {
     let open = || Engine::open(&dir.kv_dir(), &config.engine);
+    if config.care.heals {
+        if let Some(found) = engine::condemned(&dir.kv_dir()) {
+            // A store that opens is worth more than a wait for a majority that there is not without this member.
+            let voters: Vec<_> = start::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
+            let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
+            if others <= voters.len() / 2 || !put_aside(dir, &found)? {
+                tracing::error!(target: "conclave", found, "the state is damaged, and no majority can give another: restore a backup");
+            }
+        }
+        engine::note_damage_in(&dir.kv_dir());
+    }
     // What keeps it from being looked at is said by the opening.
     let looked = Engine::open_to_look(&dir.kv_dir(), &config.engine, Path::new("")).ok();
     let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
@@ -176,20 +185,20 @@ pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, S
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };
+    let others = start::remembered(config, dir).iter().any(|member| member.id != dir.identity().member);
+    if others && config.care.heals && put_aside(dir, &error.to_string())? { Ok(open()?) } else { Err(error.into()) }
+}
+
+/// False: it stays, for without its votes no state would help this member.
+fn put_aside(dir: &DataDir, found: &str) -> Result<bool, StartError> {
     let identity = dir.identity();
-    let others = start::founders(config, identity).iter().any(|member| member.id != identity.member);
-    let votes = Ruin::look(RealIo::new(&dir.log_dir()), identity.incarnation).is_ok();
-    if !identity.initialised || !others || !votes {
-        return Err(error.into());
+    if !identity.initialised || Ruin::look(RealIo::new(&dir.log_dir()), identity.incarnation).is_err() {
+        return Ok(false);
     }
-    let Some(aside) = dir.put_state_aside()? else { return Err(error.into()) };
-    tracing::error!(
-        target: "conclave",
-        %error,
-        aside = %aside.display(),
-        "the state cannot be opened; it was put aside, and another member's takes its place"
-    );
-    Ok(open()?)
+    let Some(aside) = dir.put_state_aside()? else { return Ok(false) };
+    let aside = aside.display();
+    tracing::error!(target: "conclave", found, %aside, "the state is damaged; it was put aside, and another member's takes its place");
+    Ok(true)
 }
 
 /// Refuses the start of a member that is alone before its store is opened for writing, if that would destroy what is left.
@@ -198,7 +207,7 @@ pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, S
 /// the tables of the last one. Only the log can tell that it was cut on the word of that flush, and that they are the only copy.
 fn spare_the_only_copy(config: &NodeConfig, dir: &DataDir, engine: &Engine) -> Result<(), Mismatch> {
     let (identity, known) = (dir.identity(), table(engine));
-    let members = if known.is_empty() { start::founders(config, identity) } else { known.clone() };
+    let members = if known.is_empty() { start::remembered(config, dir) } else { known.clone() };
     // A log may begin behind an archive too, and who was sent one is not alone, whatever its table says.
     let was_sent_one = std::fs::read_dir(dir.archive_dir()).is_ok_and(|mut files| files.next().is_some());
     if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {

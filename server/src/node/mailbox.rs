@@ -12,7 +12,7 @@
 //!
 //! *Bounds.* A mailbox has [`SLOTS`] slots; all together have as many proposals as the configuration says ([`MAX_IN_FLIGHT`] by
 //! itself), of [`MAX_IN_FLIGHT_BYTES`]. Whoever finds none free is refused with `too many requests`. What waits in a tray or on
-//! a desk has a slot each.
+//! a desk has a slot each. Some room is kept for what is [`Urgency::Urgent`].
 
 use std::{
     future::Future,
@@ -52,6 +52,25 @@ const SLOTS: usize = 1 << 14;
 pub(super) const MAX_IN_FLIGHT: usize = 5_000;
 /// What proposals in flight may hold in memory; they are held about three times (entry, log buffer, batch).
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+
+/// What may be in flight beyond that if it is urgent; and slots that nothing else gets.
+const RESERVE: Load = Load { writes: 256, bytes: 8 << 20 };
+const RESERVED_SLOTS: usize = 2_048;
+
+/// Who gets in when there is little room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Bulk,
+    /// What keeps leases, gives them up, or ends the trouble.
+    Urgent,
+}
+
+/// Proposals, and their bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    pub writes: usize,
+    pub bytes: usize,
+}
 
 impl Ticket {
     fn new(generation: u64, slot: u16, runtime: u8) -> Self {
@@ -120,9 +139,18 @@ impl InFlight {
         self.proposals.load(Relaxed)
     }
 
+    pub(super) fn free(&self, urgency: Urgency) -> Load {
+        let more = if urgency == Urgency::Urgent { RESERVE } else { Load::default() };
+        Load {
+            writes: self.most.saturating_add(more.writes).saturating_sub(self.proposals()),
+            bytes: (MAX_IN_FLIGHT_BYTES + more.bytes).saturating_sub(self.bytes.load(Relaxed)),
+        }
+    }
+
     /// A large proposal is let in while there is any room, so that none is too large for ever.
-    fn admit(&self, bytes: usize) -> bool {
-        if self.proposals.load(Relaxed) >= self.most || self.bytes.load(Relaxed) >= MAX_IN_FLIGHT_BYTES {
+    fn admit(&self, bytes: usize, urgency: Urgency) -> bool {
+        let free = self.free(urgency);
+        if free.writes == 0 || free.bytes == 0 {
             return false;
         }
         self.proposals.fetch_add(1, Relaxed);
@@ -196,14 +224,15 @@ impl Mailbox {
     pub(super) fn propose(
         self: &Arc<Self>,
         size: usize,
+        urgency: Urgency,
         deadline_ms: u64,
         encode: impl FnOnce(Ticket) -> Bytes,
     ) -> Result<Waiting, Error> {
-        if !self.in_flight.admit(size) {
+        if !self.in_flight.admit(size, urgency) {
             return Err(Error::RequestTooManyRequests);
         }
         let mut desk = lock(&self.desk);
-        let Some(ticket) = desk.open(self.runtime, Kind::Proposal, size, deadline_ms) else {
+        let Some(ticket) = desk.open(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
             self.in_flight.release(1, size);
             return Err(Error::RequestTooManyRequests);
         };
@@ -216,7 +245,8 @@ impl Mailbox {
     /// Queues a read that needs a round.
     pub(super) fn read(self: &Arc<Self>, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut desk = lock(&self.desk);
-        let ticket = desk.open(self.runtime, Kind::Read, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
+        let ticket =
+            desk.open(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
         desk.reads.push(ticket);
         desk.call_carrier();
         Ok(Waiting { mailbox: Arc::clone(self), ticket })
@@ -225,7 +255,9 @@ impl Mailbox {
     /// Queues a question about a lease.
     pub(super) fn ask(self: &Arc<Self>, id: LeaseId, wish: LeaseWish, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut desk = lock(&self.desk);
-        let ticket = desk.open(self.runtime, Kind::Lease, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
+        let urgency = if wish == LeaseWish::Nothing { Urgency::Bulk } else { Urgency::Urgent };
+        let ticket =
+            desk.open(self.runtime, Kind::Lease, urgency, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
         desk.asks.push(LeaseAsk { ticket, id, wish });
         desk.call_carrier();
         Ok(Waiting { mailbox: Arc::clone(self), ticket })
@@ -279,7 +311,10 @@ impl Slot {
 }
 
 impl Desk {
-    fn open(&mut self, runtime: u8, kind: Kind, size: usize, deadline_ms: u64) -> Option<Ticket> {
+    fn open(&mut self, runtime: u8, kind: Kind, urgency: Urgency, size: usize, deadline_ms: u64) -> Option<Ticket> {
+        if urgency == Urgency::Bulk && self.waiting() >= SLOTS - RESERVED_SLOTS {
+            return None;
+        }
         let slot = match self.free.pop() {
             Some(slot) => slot,
             None if self.slots.len() < SLOTS => {

@@ -12,11 +12,13 @@ use super::{
     archives::Outgoing,
     chores::Chores,
     compactor::AutoCompaction,
+    compare::Comparing,
     core::{FeedConfig, Fetch, RaftStart},
     drive::{Driver, DriverConfig, Elections},
     feeder::Feeder,
-    handle::{Handle, Limits},
+    handle::{Handle, Limits, ReadLog},
     history::HistoryPace,
+    integrity::Care,
     keeper::Keeper,
     log::{LogIo, LogReader, LogStore},
     log_thread::{CutBelow, LogThread},
@@ -24,6 +26,7 @@ use super::{
     queue::Queue,
     raft_thread::{Clock, Event, RaftThread},
     reclaim::{KeepLog, Reclaim},
+    scrub,
     shared::{Identity, Shared, Sorted},
     space::{Ballast, SpaceWatch},
     staging::Staging,
@@ -45,6 +48,8 @@ use crate::{
 const MAX_WATCH_INPUTS: usize = 65_536;
 /// Changes that wait for the hub, in bytes. When it falls behind by more it reads them from the store.
 const MAX_PUBLISH_BYTES: usize = 32 << 20;
+/// Entries that a backup is given at a time.
+const SHIPPED_BYTES: u64 = 2 << 20;
 /// How long a clean stop waits for what is in flight: what a client would wait for its proposal.
 const DRAIN: Duration = Duration::from_secs(7);
 /// The same with other voters: what they do not answer soon they will not answer, and the others serve on.
@@ -67,6 +72,7 @@ pub(super) struct Parts<Io: LogIo> {
     pub(super) watch: HubOptions,
     pub(super) keep_log: KeepLog,
     pub(super) history_pace: HistoryPace,
+    pub(super) care: Care,
     /// On the disk whose room is watched.
     pub(super) folder: PathBuf,
     pub(super) ballast: Option<Ballast>,
@@ -93,6 +99,7 @@ pub(super) struct Running {
     pub(super) transport: Transport,
     events: Arc<Queue<Event>>,
     engine: Engine,
+    read_log: ReadLog,
     limits: Limits,
     raft: JoinHandle<()>,
     log: JoinHandle<()>,
@@ -100,6 +107,7 @@ pub(super) struct Running {
     watch: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     space: JoinHandle<()>,
+    scrub: scrub::Scrubbing,
     applies: Arc<Queue<super::apply_thread::ApplyItem>>,
     pub(super) carrier: Arc<Queue<Outgoing>>,
     feeder: Arc<Queue<Fetch>>,
@@ -118,22 +126,22 @@ fn driver_config<Io: LogIo>(parts: &Parts<Io>, proposal_timeout_ms: u64) -> Driv
     }
 }
 
-/// Starts the threads.
-pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
+fn limits<Io: LogIo>(parts: &Parts<Io>) -> Limits {
     // etcd's request timeout: 5 s for the disk, and two elections.
     let proposal_timeout_ms = 5_000 + 2 * parts.election_ms;
-    let limits =
-        Limits { max_request_bytes: parts.max_request_bytes, proposal_timeout_ms, election_ms: parts.election_ms };
-    let reader = parts.log.reader();
-    let driver = Driver::new(driver_config(&parts, proposal_timeout_ms), &parts.start, reader.clone())?;
+    Limits { max_request_bytes: parts.max_request_bytes, proposal_timeout_ms, election_ms: parts.election_ms }
+}
+
+/// Starts the threads.
+pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
+    let (limits, reader) = (limits(&parts), parts.log.reader());
+    let driver = Driver::new(driver_config(&parts, limits.proposal_timeout_ms), &parts.start, reader.clone())?;
 
     let (inbox, keeper) = (Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES)), Keeper::new(parts.election_ms));
     let transport = parts.transport;
     let events = Arc::clone(transport.events());
-    let published = parts.state.published();
-    let bounds = (parts.quota_bytes, parts.max_writes);
-    let shared = Shared::new(parts.identity, published, inbox, keeper, &transport, bounds, parts.tokens);
-    let shared = Arc::new(shared);
+    let (published, bounds) = (parts.state.published(), (parts.quota_bytes, parts.max_writes));
+    let shared = Arc::new(Shared::new(parts.identity, published, inbox, keeper, &transport, bounds, parts.tokens));
     let publisher = Publisher::new(parts.identity.member, parts.name, parts.client_urls);
     let chores = Chores::new(parts.identity.member, LEVEL, publisher, parts.auto_compaction, parts.downgrade_check_ms);
     let (applies, batches) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
@@ -150,6 +158,8 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
         transport: transport.clone(),
         carrier: Arc::clone(&carrier),
         chores,
+        comparing: Comparing::new(parts.identity.member),
+        heals: parts.care.heals,
         feeder: Arc::clone(&fetches),
         sorted: Sorted::default(),
         clock: Clock::new(parts.start.applied, parts.heartbeat_ms, parts.election_ms),
@@ -165,9 +175,10 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
     let apply =
         ApplyThread::new(parts.state, parts.staging, Arc::clone(&shared), Arc::clone(&applies), parts.slow_apply_ms);
     feed(&reader, &fetches, &events)?;
-    let reclaim =
-        Reclaim::new(Arc::clone(&shared), parts.engine.clone(), reader, cut_below, parts.keep_log, parts.history_pace);
+    let (keep, pace) = (parts.keep_log, parts.history_pace);
+    let reclaim = Reclaim::new(Arc::clone(&shared), parts.engine.clone(), reader.clone(), cut_below, keep, pace);
     let space = SpaceWatch::begun(parts.folder, parts.ballast, Arc::clone(&shared.space));
+    let scrub = scrub::start(Arc::clone(&shared), parts.engine.scrub(), reader.clone(), parts.care.scrub, parts.seed);
     let (watched, options) = (Arc::clone(&shared), parts.watch);
 
     Ok(Running {
@@ -177,10 +188,12 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
         space: spawn("space", move || space.run()).map_err(failed)?,
         log: spawn("log", move || log.run()).map_err(failed)?,
         raft: spawn("raft", move || raft.run()).map_err(failed)?,
+        scrub: scrub.map_err(failed)?,
         shared,
         transport,
         events,
         engine: parts.engine,
+        read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
         limits,
         applies,
         carrier,
@@ -206,7 +219,7 @@ fn feed<Io: LogIo>(
 impl Running {
     /// A handle for the runtime that calls, and the task that must run on it.
     pub(super) fn handle(&self) -> Option<(Handle, super::mailbox::Carrier)> {
-        Handle::open(&self.shared, &self.events, &self.engine, self.limits)
+        Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
     }
 
     /// Comes back once the entry is applied. Only for one that is committed and in the log.
@@ -255,6 +268,7 @@ impl Running {
         join(self.reclaim);
         self.shared.space.stop();
         join(self.space);
+        self.scrub.stop();
         self.shared.fail_all(Error::Stopped);
         // A next start finds nothing to apply again.
         self.engine.flush();

@@ -46,6 +46,9 @@ pub enum MessageKind {
     RecoverAnswer,
     /// It has caught up, and its log ends at the index.
     Recovered,
+    /// What the other member made of a stretch of entries that ends at the index (`compare`).
+    CompareAsk,
+    CompareAnswer,
 }
 
 /// One message. Fields that a kind does not use are zero or empty.
@@ -148,6 +151,14 @@ impl Message {
         }
     }
 
+    /// Of CompareAsk and CompareAnswer.
+    pub(super) fn stretch(&self) -> Option<(LogIndex, Option<u64>)> {
+        match self.aside.as_deref() {
+            Some(Aside::Stretch { after, sum }) => Some((*after, *sum)),
+            _ => None,
+        }
+    }
+
     /// Whether the message promises something that only a synced log can keep: that entries are held, or that a vote
     /// was given. What promises nothing need not wait for a write that is under way.
     pub(super) fn promises(&self) -> bool {
@@ -166,6 +177,8 @@ pub enum Aside {
     Answers(Vec<LeaseAnswer>),
     /// Of RecoverAsk and RecoverAnswer.
     Recover(Recover),
+    /// Of CompareAsk and CompareAnswer: behind which entry it begins; and the answer, if there is one.
+    Stretch { after: LogIndex, sum: Option<u64> },
 }
 
 /// Which question of a recovering member this is, or answers.

@@ -13,6 +13,7 @@
 //! | watch | the hub | its inbox |
 //! | feeder | nothing | its queue, reads of the log, rests |
 //! | reclaim | nothing | flushes, dropping history |
+//! | scrub, backup | nothing | reads of all there is, rests |
 //! | space | nothing | its clock, `statvfs` |
 //! | archives-in, archives-out | nothing; a thread more for each transfer | pipes, the staged file |
 //! | each runtime's carrier task | nothing | nothing |
@@ -35,6 +36,8 @@
 //!   the log begins anew and the state is put in (`archive_torture` in the test crate, `tests::archives`).
 //! - *Who lost synced data promises nothing* before it has everything again that it may have promised (`recovering` has the
 //!   proof; process test `recovering`, `archive_torture` dies at each disk call of the way).
+//! - *No member gives its state up that the others need*, and none serves on that a majority contradicts (`integrity`; process
+//!   test `calm::integrity`).
 //! - *The raft thread reads no disk for a follower*: old entries are read by the feeder, a piece at a time, and a follower
 //!   has two pieces under way (`tests::feeding`).
 //! - *History and log that an open archive needs stay* until nobody reads it (`archives` has the argument).
@@ -75,6 +78,7 @@ mod message;
 mod advice;
 mod asks;
 mod changes;
+mod compare;
 mod core;
 mod forward;
 mod gather;
@@ -104,6 +108,7 @@ mod thread;
 mod transport;
 
 mod archives;
+mod backup;
 mod carry;
 mod chores;
 mod compactor;
@@ -119,9 +124,11 @@ mod versions;
 mod apply_thread;
 mod archive_duty;
 mod feeder;
+mod integrity;
 mod log_thread;
 mod raft_thread;
 mod reclaim;
+mod scrub;
 mod watch_thread;
 
 mod first;
@@ -146,8 +153,9 @@ pub use self::{
     advice::{Advice, MemberProgress, Survey},
     apply_thread::decode,
     archive_duty::ArchiveDuty,
-    archives::{ArchiveDoor, Archives, Backup, Heard, Incoming, Outgoing, snapshot_message},
+    archives::{ArchiveDoor, Archives, Heard, Incoming, Outgoing, snapshot_message},
     asks::fresh_ms,
+    backup::{Backup, BackupFormat},
     catch_up::Verdict,
     chores::Chores,
     compactor::AutoCompaction,
@@ -162,10 +170,11 @@ pub use self::{
     heal::{Recovery, recovered},
     history::HistoryPace,
     install::{Install, InstallFailed},
+    integrity::Care,
     joining::{Claim, Claims, JoinAnswer, JoinAsk, Judged, LetIn},
     keeper::Keeper,
     lease_desk::{Asked, LeaseDesk, Told},
-    mailbox::Ticket,
+    mailbox::{Load, Ticket},
     message::{
         Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, PEER_PROTOCOL, Recover,
         RecoverState,

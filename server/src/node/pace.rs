@@ -35,8 +35,8 @@ impl Pace {
         self.since = Instant::now();
     }
 
-    /// As [`Pace::rest`], for a caller that rests in its own way: so long, from now on.
-    pub(super) fn due(&mut self, hurry: bool) -> Duration {
+    /// So long, from now on.
+    fn due(&mut self, hurry: bool) -> Duration {
         let rest = if hurry { Duration::ZERO } else { self.rest_after(self.since.elapsed()) };
         self.since = Instant::now() + rest;
         rest

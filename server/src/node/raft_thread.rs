@@ -14,6 +14,7 @@ use super::{
     apply_thread::ApplyItem,
     archives::Outgoing,
     chores::Chores,
+    compare::Comparing,
     core::Fetch,
     drive::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
     encode,
@@ -107,6 +108,9 @@ pub(super) struct RaftThread<Io: LogIo> {
     /// Carries archives to followers.
     pub(super) carrier: Arc<Queue<Outgoing>>,
     pub(super) chores: Chores,
+    pub(super) comparing: Comparing,
+    /// See [`super::Care`].
+    pub(super) heals: bool,
     /// Reads old entries for followers.
     pub(super) feeder: Arc<Queue<Fetch>>,
     pub(super) sorted: Sorted,
@@ -199,12 +203,12 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     /// What raft is to know of it.
-    fn input(&self, now_ms: u64, event: Event) -> Option<Input> {
+    fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
         Some(match event {
             Event::Propose(proposals) => Input::Propose(proposals),
             Event::Read(tickets) => Input::Read(tickets),
             Event::Persisted(persisted) => Input::Persisted(persisted),
-            Event::Message(message) => Input::Message(message),
+            Event::Message(message) => Input::Message(self.unless_compared(now_ms, message)?),
             Event::AskLeases(asks) => Input::AskLeases(asks),
             Event::Told(told) => Input::Told(told),
             Event::MoreRanOut => return None,
@@ -241,6 +245,7 @@ impl<Io: LogIo> RaftThread<Io> {
         self.mind_leases(now_ms, inputs);
         if now_ms >= self.clock.next_look_ms {
             self.clock.next_look_ms = now_ms + LOOK_MS;
+            self.look_after_integrity(now_ms);
             self.own_proposals(now_ms, inputs);
             self.look_after_archives(now_ms, inputs);
         }
@@ -294,6 +299,10 @@ impl<Io: LogIo> RaftThread<Io> {
         self.follow_leadership(now_ms, &effects);
         if !effects.asked.is_empty() {
             self.shared.desk.take(&self.shared.keeper, effects.standing.term, now_ms, effects.asked);
+        }
+        if effects.too_slow {
+            Stats::add(&self.shared.stats.slow_disk_hand_overs, 1);
+            tracing::warn!(target: "conclave", "the disk of this leader is far slower than the others'; it hands over");
         }
         self.mind_heartbeats(now_ms, &effects.send);
         self.transport.send(effects.send);

@@ -27,6 +27,14 @@ impl Roster {
         let members = all.into_iter().map(|member| (member.id, member.peer_urls)).collect();
         Self { members, learners, removed: members::removed(view) }
     }
+
+    pub(super) fn voters(&self) -> impl Iterator<Item = MemberId> {
+        self.members.keys().copied().filter(|id| !self.learners.contains(id))
+    }
+
+    pub(super) fn majority(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
 }
 
 /// The newest roster, for everybody who wants to follow it.

@@ -19,6 +19,7 @@ use super::{
     archives::Archives,
     core::Standing,
     drive::ConfirmedReads,
+    integrity::Findings,
     keeper::Keeper,
     lateness::{LeaderTimes, why_late},
     lease_desk::{LeaseDesk, Told},
@@ -44,6 +45,9 @@ const CLOSED: u64 = u64::MAX;
 /// A time that has not come.
 const NEVER: u64 = u64::MAX;
 
+/// The log is kept for a backup that is silent for no longer: its process starts again, or its store is away.
+const SHIPPED_MS: u64 = 600_000;
+
 /// Who this member is, for as long as it runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
@@ -66,6 +70,7 @@ pub(super) struct Shared {
     pub(super) archives: Arc<Archives>,
     pub(super) space: Arc<SpaceFacts>,
     pub(super) quota: Quota,
+    pub(super) findings: Findings,
     pub(super) roster: Arc<Rosters>,
     /// What clients show instead of their passwords. Locked only while authentication is on.
     tokens: Mutex<Tokens>,
@@ -73,6 +78,8 @@ pub(super) struct Shared {
     tokens_above: LogIndex,
     /// The oldest entry that a follower needs; 0 for none.
     needed_from: AtomicU64,
+    /// Where a backup asked for the log last, and when.
+    shipped: Mutex<Option<(LogIndex, u64)>>,
     started: Instant,
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
     /// Confirmed reads whose index is not applied yet.
@@ -123,10 +130,12 @@ impl Shared {
             archives: Arc::default(),
             space: Arc::default(),
             quota: Quota::new(quota_bytes),
+            findings: Findings::new(applied),
             roster: Arc::clone(transport.rosters()),
             tokens: Mutex::new(tokens),
             tokens_above,
             needed_from: AtomicU64::new(0),
+            shipped: Mutex::default(),
             started: Instant::now(),
             mailboxes: RwLock::default(),
             read_waits: Mutex::default(),
@@ -260,9 +269,16 @@ impl Shared {
         self.needed_from.store(index.map_or(0, |index| index.0), Relaxed);
     }
 
+    /// A backup has asked for the log from here on, and counts as a follower for a while.
+    pub(super) fn shipped(&self, from: LogIndex) {
+        *self.shipped.lock().unwrap_or_else(PoisonError::into_inner) = Some((from, self.now_ms()));
+    }
+
     pub(super) fn needed_from(&self) -> Option<LogIndex> {
-        let index = self.needed_from.load(Relaxed);
-        (index > 0).then_some(LogIndex(index))
+        let follower = Some(LogIndex(self.needed_from.load(Relaxed))).filter(|index| index.0 > 0);
+        let shipped = *self.shipped.lock().unwrap_or_else(PoisonError::into_inner);
+        let backup = shipped.filter(|(_, ms)| self.now_ms() < ms + SHIPPED_MS).map(|(from, _)| from);
+        follower.into_iter().chain(backup).min()
     }
 
     /// From the raft thread, now and then.

@@ -4,15 +4,16 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use super::{
-    Handle, Stats, Status,
+    Care, Handle, Stats, Status,
     archives::ArchiveDoor,
     carry,
     compactor::AutoCompaction,
     core,
-    datadir::{DataDir, FreshDir, Identity as Stored, KnownPeers, Opened},
+    datadir::{DataDir, FreshDir, Identity as Stored, KnownPeers, Opened, noted_members},
     drive::Elections,
     first::first_members,
     heal::{self, Ill},
@@ -90,6 +91,7 @@ pub struct NodeConfig {
     pub hold_ballast: bool,
     pub keep_log: KeepLog,
     pub history_pace: HistoryPace,
+    pub care: Care,
     pub watch_progress_interval_ms: u64,
     pub max_watchers: MaxWatchers,
     pub heartbeat_ms: u64,
@@ -129,6 +131,7 @@ impl NodeConfig {
             hold_ballast: false,
             keep_log: KeepLog::DEFAULT,
             history_pace: HistoryPace::DEFAULT,
+            care: Care { scrub: Duration::ZERO, heals: false },
             watch_progress_interval_ms: 600_000,
             max_watchers: MaxWatchers::USUAL,
             heartbeat_ms: 100,
@@ -328,6 +331,7 @@ impl Prepared {
             state.bootstrap(&all, core::first_conf_state(&voters));
         }
         dir.mark_initialised()?;
+        dir.remove_state_aside()?;
         let stored = dir.identity();
         let reader = log.reader();
         let start = recovery::fit(&recovered, |index| reader.term(index), facts(&state))?;
@@ -353,6 +357,7 @@ impl Prepared {
             watch: hub_options(&config, &identity),
             keep_log: config.keep_log,
             history_pace: config.history_pace,
+            care: config.care,
             folder: dir.path().to_owned(),
             ballast: config.hold_ballast.then(|| Ballast::of(dir.path())),
             name: config.name,
@@ -502,10 +507,12 @@ pub(super) fn take_up(
     Ok(Whole { log, recovered, first, healed: false })
 }
 
-/// The members as the start line has them, if it is the line with which this cluster was founded.
-pub(super) fn founders(config: &NodeConfig, stored: &Stored) -> Vec<Member> {
-    let first = first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    first.map_or_else(Vec::new, |first| first.all)
+/// The members, for who has no state to look into: as they were noted, or as the start line has them, if it is the line with which
+/// this cluster was founded.
+pub(super) fn remembered(config: &NodeConfig, dir: &DataDir) -> Vec<Member> {
+    let stored = dir.identity();
+    let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
+    noted_members(dir.path(), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
 }
 
 /// The member's folder; a new one is founded with the ids that etcd would give.

@@ -59,6 +59,12 @@ pub struct Stats {
     pub slow_applies: AtomicU64,
     /// States that came as an archive.
     pub archives_installed: AtomicU64,
+    /// Entries of which a majority made the same as this member.
+    pub entries_compared: AtomicU64,
+    pub scrubs: AtomicU64,
+    /// 1 while the last scrub has met damage.
+    pub damaged: AtomicU64,
+    pub slow_disk_hand_overs: AtomicU64,
     pub reads_confirmed: AtomicU64,
     pub flushes: Histogram,
     /// Those that the state has now.

@@ -12,7 +12,7 @@ use crate::{
     types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term},
 };
 
-const KINDS: [(MessageKind, pb::Kind); 19] = [
+const KINDS: [(MessageKind, pb::Kind); 21] = [
     (MessageKind::Propose, pb::Kind::Propose),
     (MessageKind::Append, pb::Kind::Append),
     (MessageKind::AppendResponse, pb::Kind::AppendResponse),
@@ -32,6 +32,8 @@ const KINDS: [(MessageKind, pb::Kind); 19] = [
     (MessageKind::RecoverAsk, pb::Kind::RecoverAsk),
     (MessageKind::RecoverAnswer, pb::Kind::RecoverAnswer),
     (MessageKind::Recovered, pb::Kind::Recovered),
+    (MessageKind::CompareAsk, pb::Kind::CompareAsk),
+    (MessageKind::CompareAnswer, pb::Kind::CompareAnswer),
 ];
 
 const RECOVER_STATES: [(RecoverState, pb::recover::State); 5] = [
@@ -85,6 +87,7 @@ fn archive_out(meta: ArchiveMeta) -> pb::ArchiveMeta {
 fn aside_out(aside: Aside) -> pb::message::Aside {
     match aside {
         Aside::Forward(Forward { life, number }) => pb::message::Aside::Forward(pb::Forward { life, number }),
+        Aside::Stretch { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
         Aside::Asks(asks) => {
             pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: asks.into_iter().map(ask_out).collect() })
         }
@@ -150,6 +153,7 @@ pub fn message_in(message: pb::Message) -> Option<Message> {
 fn aside_in(aside: pb::message::Aside) -> Option<Aside> {
     Some(match aside {
         pb::message::Aside::Forward(pb::Forward { life, number }) => Aside::Forward(Forward { life, number }),
+        pb::message::Aside::Stretch(pb::Stretch { after, sum }) => Aside::Stretch { after: LogIndex(after), sum },
         pb::message::Aside::LeaseAsks(all) => Aside::Asks(all.asks.into_iter().map(ask_in).collect()),
         pb::message::Aside::LeaseAnswers(all) => Aside::Answers(all.answers.into_iter().map(answer_in).collect()),
         pb::message::Aside::Recover(recover) => {

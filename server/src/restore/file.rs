@@ -10,7 +10,9 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use crate::{
+    alarm::{self, Alarm},
     engine::{Key, MetaKey},
+    etcd_file::Unfit,
     snapshot::{ArchiveMeta, Broken, Checker, Records, SAVED_TAIL_BYTES, Saved},
     state::{self, LEVEL, Point},
 };
@@ -29,12 +31,14 @@ pub enum BadFile {
         "{path}: it holds {what}, which this version does not know: restore it with the version that wrote it, or a later one"
     )]
     Newer { path: PathBuf, what: String },
+    #[error("{path}: {why}")]
+    Etcd { path: PathBuf, why: Unfit },
     #[error("{path}: its parts do not fit together ({what})")]
     Inconsistent { path: PathBuf, what: &'static str },
 }
 
 impl BadFile {
-    /// No archive of Conclave is in it, whatever else.
+    /// Neither an archive nor etcd's file is in it, whatever else.
     #[must_use]
     pub fn is_no_archive(&self) -> bool {
         matches!(self, Self::Broken { why: Broken::NotOne, .. })
@@ -42,11 +46,11 @@ impl BadFile {
 }
 
 /// An archive in a file.
-pub struct ArchiveFile {
+pub(super) struct ArchiveFile {
     path: PathBuf,
     file: File,
     /// All bytes of the file.
-    pub bytes: u64,
+    pub(super) bytes: u64,
     /// It must end as a saved archive does.
     saved: bool,
 }
@@ -54,14 +58,19 @@ pub struct ArchiveFile {
 /// What is in a sound file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
+    /// etcd's file does not name its cluster: that is 0.
     pub meta: ArchiveMeta,
     pub point: Point,
     /// SHA-256 of the archive itself, in hexadecimal; the same whether it was saved with an end or not.
     pub digest: String,
+    /// For people to tell files apart; of etcd's file it is `etcdutl`'s number.
+    pub hash: u32,
+    /// Of etcd's schema, if the file names one.
+    pub version: String,
     pub keys: u64,
     pub leases: u64,
     /// Alarms that stood, which are not restored.
-    pub alarms: u64,
+    pub alarms: Vec<Alarm>,
     pub bytes: u64,
 }
 
@@ -71,7 +80,7 @@ impl ArchiveFile {
     ///
     /// # Errors
     /// If it cannot be read, or does not end so.
-    pub fn open(path: &Path, bare: bool) -> Result<Self, BadFile> {
+    pub(super) fn open(path: &Path, bare: bool) -> Result<Self, BadFile> {
         let unread = |source| BadFile::Unread { path: path.to_owned(), source };
         let file = File::open(path).map_err(unread)?;
         let meta = file.metadata().map_err(unread)?;
@@ -109,7 +118,7 @@ impl ArchiveFile {
     ///
     /// # Errors
     /// See [`BadFile`].
-    pub fn read(
+    pub(super) fn read(
         &mut self,
         progress: &mut dyn FnMut(u64),
         each: &mut dyn FnMut(Records) -> Result<(), BadFile>,
@@ -177,12 +186,12 @@ struct Summary {
     applied: Option<Bytes>,
     keys: u64,
     leases: u64,
-    alarms: u64,
+    alarms: Vec<Alarm>,
 }
 
 impl Summary {
     fn new(path: PathBuf) -> Self {
-        Self { path, applied: None, keys: 0, leases: 0, alarms: 0 }
+        Self { path, applied: None, keys: 0, leases: 0, alarms: Vec::new() }
     }
 
     fn newer(&self, what: impl Into<String>) -> BadFile {
@@ -196,7 +205,7 @@ impl Summary {
             match decoded {
                 Key::Cur(_) => self.keys += 1,
                 Key::Lease(_) => self.leases += 1,
-                Key::Alarm { .. } => self.alarms += 1,
+                Key::Alarm { kind, member } => self.alarms.push(Alarm { kind: alarm::Kind(kind), member }),
                 Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
                 Key::Meta(MetaKey::ClusterVersion) => match state::level_of(value) {
                     Some(level) if level <= LEVEL => {}
@@ -217,6 +226,17 @@ impl Summary {
         if says != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
             return Err(wrong("its head names another state than its records"));
         }
-        Ok(Held { meta, point, digest, keys: self.keys, leases: self.leases, alarms: self.alarms, bytes })
+        let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");
+        Ok(Held {
+            meta,
+            point,
+            digest,
+            hash,
+            version: String::new(),
+            keys: self.keys,
+            leases: self.leases,
+            alarms: self.alarms,
+            bytes,
+        })
     }
 }

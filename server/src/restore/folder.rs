@@ -5,9 +5,9 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use super::file::{ArchiveFile, BadFile, Held};
+use super::{BadFile, BadIncrement, Held, Increments, Source};
 use crate::{
-    engine::{Engine, EngineOptions, Family, Key, OpenError},
+    engine::{Engine, EngineOptions, OpenError},
     members::Member,
     mvcc::Position,
     node::{
@@ -15,20 +15,18 @@ use crate::{
         datadir::{Building, DataDirError, How, Identity, Origin},
         log::{self, HardState, LogBatch, LogFailed, LogOptions, LogStore, RealIo},
     },
-    snapshot::Records,
-    state::{Fate, Founding, State, fate},
+    state::{Founding, Point},
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-/// Bytes of keys and values that are put in at once; what a transfer between members takes, too.
-const PIECE_BYTES: usize = 2 << 20;
-
 /// What to make.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Restore {
     pub file: PathBuf,
-    /// Take a file that does not end as a saved archive.
+    /// Take a file that has no digest at its end.
     pub bare: bool,
+    /// What happened behind the file, which is an archive then.
+    pub increments: Option<Increments>,
     pub data_dir: PathBuf,
     /// Which of the members this one is.
     pub name: String,
@@ -49,8 +47,8 @@ pub enum RestoreFailed {
     Members(#[from] StartError),
     #[error("revision {revision} and {bump} more: there are not so many revisions")]
     Revision { revision: Revision, bump: u64 },
-    #[error("the file was changed while it was read: nothing of it was kept")]
-    Changed,
+    #[error(transparent)]
+    Increment(#[from] BadIncrement),
     #[error(transparent)]
     Store(#[from] OpenError),
     #[error(transparent)]
@@ -84,110 +82,77 @@ impl Restore {
     /// in which the same can be done again.
     pub fn run(&self, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
         Building::may_begin(&self.data_dir)?;
-        let mut file = ArchiveFile::open(&self.file, self.bare)?;
-        let total = file.bytes;
-        let held = file.read(&mut |at| progress(Stage::Checking, at, total), &mut |_| Ok(()))?;
-        let before = Position { revision: held.point.revision, compacted: held.point.compacted };
-        let too_far = RestoreFailed::Revision { revision: before.revision, bump: self.bump };
-        let founding = Founding { members: Vec::new(), bump: self.bump };
-        let after = founding.position(before).ok_or(too_far)?;
-        let origin = origin(&held, after);
-        let first = First::of(&self.initial, &self.name, &self.token, &origin)?;
-        let founding = Founding { members: first.all.clone(), ..founding };
-        let identity =
-            Identity { origin: Some(origin.clone()), ..Identity::new(first.cluster(), first.this, rand::random()) };
+        let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total))?;
+        self.make(source, progress)
+    }
 
-        let building = Building::begin(&self.data_dir)?;
-        let mut written = |at| progress(Stage::Writing, at, total);
-        match fill(&building, &mut file, &held, &founding, identity.incarnation, &mut written) {
-            Ok(()) => building.finish(&identity)?,
+    /// The second half of [`Restore::run`], for who has checked the file already.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn make(&self, source: Source, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
+        self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
+        self.cluster(&source.held, &source.held.point)?;
+        let (building, incarnation) = (Building::begin(&self.data_dir)?, rand::random());
+        match self.fill(&building, source, incarnation, progress) {
+            Ok(made) => {
+                let origin = Some(made.origin.clone());
+                building.finish(&Identity { origin, ..Identity::new(made.cluster, made.member, incarnation) })?;
+                Ok(made)
+            }
             Err(error) => {
                 building.abandon();
-                return Err(error);
+                Err(error)
             }
         }
-        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held })
     }
-}
 
-fn origin(held: &Held, after: Position) -> Origin {
-    Origin {
-        how: How::Restored { archive: held.digest.clone() },
-        cluster: held.meta.cluster,
-        index: held.meta.index,
-        term: held.meta.term,
-        revision: held.meta.revision,
-        began: after.revision,
-        compacted: after.compacted,
-        unix_seconds: now(),
-        by: env!("CARGO_PKG_VERSION").to_owned(),
+    /// Log and state, durably.
+    fn fill(
+        &self,
+        building: &Building,
+        mut source: Source,
+        log_id: u64,
+        progress: &mut dyn FnMut(Stage, u64, u64),
+    ) -> Result<Restored, RestoreFailed> {
+        let engine = Engine::open(&building.kv_dir(), &EngineOptions::default())?;
+        // Transactions that are applied again may read the past.
+        let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
+        let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
+        self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
+        let point = Point::of_view(&state.read_view().view).expect("what was applied is whole");
+        let (origin, first) = self.cluster(&source.held, &point)?;
+        state.refound(&Founding { members: first.all.clone(), bump: self.bump });
+        drop(state);
+        make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
+        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
+    }
+
+    /// The cluster that begins with the file's state, brought to `point`.
+    fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, First), RestoreFailed> {
+        let Point { index, term, revision, compacted, .. } = *point;
+        let after = Founding { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
+        let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
+        // Entries that make no revision make another state all the same.
+        let archive = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
+        let origin = Origin {
+            how: How::Restored { archive },
+            cluster: held.meta.cluster,
+            index,
+            term,
+            revision,
+            began: after.revision,
+            compacted: after.compacted,
+            unix_seconds: now(),
+            by: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        let first = First::of(&self.initial, &self.name, &self.token, &origin)?;
+        Ok((origin, first))
     }
 }
 
 pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
-/// Log and state, durably.
-fn fill(
-    building: &Building,
-    file: &mut ArchiveFile,
-    held: &Held,
-    founding: &Founding,
-    log_id: u64,
-    progress: &mut dyn FnMut(u64),
-) -> Result<(), RestoreFailed> {
-    let engine = Engine::open(&building.kv_dir(), &EngineOptions::default())?;
-    let mut state = State::open(engine);
-    state.install_begin(held.meta.index, held.meta.term);
-    let mut piece = Piece { with_history: founding.bump == 0, ..Piece::default() };
-    let again = file.read(progress, &mut |records| {
-        piece.add(&records);
-        if piece.bytes >= PIECE_BYTES {
-            piece.put(&mut state);
-        }
-        Ok(())
-    })?;
-    // Not even the same state under other bytes: what was checked is what is put in.
-    if again != *held {
-        return Err(RestoreFailed::Changed);
-    }
-    piece.put(&mut state);
-    state.install_end();
-    state.refound(founding);
-    drop(state);
-    make_log(&building.log_dir(), log_id, (held.meta.index, held.meta.term), held.meta.term)
-}
-
-/// Records that are put in together.
-#[derive(Default)]
-struct Piece {
-    with_history: bool,
-    records: Vec<(Family, bytes::Bytes, bytes::Bytes)>,
-    bytes: usize,
-}
-
-impl Piece {
-    fn add(&mut self, block: &Records) {
-        for (key, value) in &block.records {
-            let decoded = Key::decode(block.family, key).expect("the file was checked");
-            let wanted = match fate(&decoded) {
-                Fate::Kept | Fate::Replaced => true,
-                Fate::History => self.with_history,
-                Fate::Dropped => false,
-            };
-            if wanted {
-                self.bytes += key.len() + value.len();
-                self.records.push((block.family, key.clone(), value.clone()));
-            }
-        }
-    }
-
-    fn put(&mut self, state: &mut State) {
-        state.install_piece(self.records.iter().map(|(family, key, value)| (*family, &key[..], value.clone())));
-        self.records.clear();
-        self.bytes = 0;
-    }
 }
 
 /// A log that begins behind an entry, in which nothing stands and nobody has voted.

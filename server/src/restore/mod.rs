@@ -1,4 +1,4 @@
-//! A new cluster out of an old one's state: from a backup ([`Restore`]), or from the last member that is left
+//! A new cluster out of an old one's state: from a backup or etcd's file ([`Restore`]), or from the last member that is left
 //! ([`Recovery`]). Both work on a folder in which no member runs.
 //!
 //! It promises that what comes out is another cluster with the same keys: new ids, so that no member of the old one is ever
@@ -6,7 +6,7 @@
 //! old one can go on silently from what is not there any more.
 //!
 //! *Invariants*
-//! - *Nothing is written of a file that is not sound and understood to its last byte* ([`ArchiveFile`]; `restore` in the
+//! - *Nothing is written of a file that is not sound and understood to its last byte* ([`Source`]; `restore` in the
 //!   test crate: cuts all along the file, flipped bits at random places, newer levels).
 //! - *A folder is a member's as a whole or not at all*, whatever call the process dies in: from the first change to the
 //!   last it holds the file `unfinished` (`datadir`; the test crate kills both works at each call that changes a file).
@@ -22,7 +22,8 @@
 //! *Life of a restore*
 //! 1. All of the file is read and judged; the ids follow from it.
 //! 2. The folder is made, with `unfinished` in it. The file is read and judged again while it is put into a store.
-//! 3. The state becomes the new cluster's in one batch; a log is made that begins behind the archive's entry.
+//! 3. [`Increments`] are applied, if there are any. The state becomes the new cluster's in one batch; a log is made that begins
+//!    behind its last entry.
 //! 4. The identity is written, `unfinished` goes. The first start asks all other members, as any first start does: an
 //!    emptied member that is restored again beside running ones is turned away.
 //!
@@ -36,6 +37,8 @@
 //! References: etcd's `etcdutl/snapshot/v3_snapshot.go` and `--force-new-cluster` for what users expect.
 
 mod file;
+mod increment;
+mod source;
 
 mod folder;
 mod recover;
@@ -43,6 +46,8 @@ mod recover;
 #[cfg(test)]
 mod tests;
 
-pub use file::{ArchiveFile, BadFile, Held};
+pub use file::{BadFile, Held};
 pub use folder::{Restore, RestoreFailed, Restored, Stage};
+pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 pub use recover::{RecoverFailed, Recovered, Recovery};
+pub use source::Source;

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::{
+    conclave::admin::v1 as admin,
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb as pb,
 };
@@ -136,6 +137,7 @@ impl Bench {
 
     fn restore(&self, data: &str) -> Restore {
         Restore {
+            increments: None,
             file: self.path("backup"),
             bare: false,
             data_dir: self.path(data),
@@ -184,7 +186,7 @@ fn the_same_keys_in_another_cluster() {
     let restored = bench.restore("data").run(&mut |stage, at, total| stages.push((stage, at, total))).unwrap();
     let all = bench.saved.len() as u64;
     assert!(stages.contains(&(Stage::Checking, all, all)) && stages.contains(&(Stage::Writing, all, all)));
-    assert_eq!((restored.held.keys, restored.held.leases, restored.held.alarms), (keys(&old).len() as u64, 1, 1));
+    assert_eq!((restored.held.keys, restored.held.leases, restored.held.alarms.len()), (keys(&old).len() as u64, 1, 1));
     let DataDirError::Failed { .. } = DataDir::open_to_look(&bench.path("nothing")).unwrap_err() else { panic!() };
 
     let state = state_in(&bench.path("data"));
@@ -499,4 +501,56 @@ fn golden_identity_of_a_restored_member() {
     assert_eq!((origin.revision, origin.began, origin.compacted), (Revision(52), Revision(1_052), Revision(1_052)));
     crate::node::datadir::write_identity(&RealIo::new(folder.path()), &identity).ok().unwrap();
     assert_eq!(fs::read(folder.path().join("identity")).unwrap(), bytes);
+}
+
+fn increment(revision: i64, entries: Vec<admin::LogEntry>) -> admin::LogResponse {
+    let header = Some(pb::ResponseHeader { cluster_id: OLD.0, revision, ..Default::default() });
+    admin::LogResponse { header, applied_index: entries.last().unwrap().index, entries }
+}
+
+#[test]
+fn golden_increment() {
+    let golden = include_bytes!("golden/increment");
+    let said = increment(7, vec![admin::LogEntry { index: 9, term: 3, membership: true, data: "x".into() }]);
+    assert_eq!(encode_increment(&said), golden);
+    assert_eq!(decode_increment(&mut &golden[..]).unwrap(), said);
+    for at in 0..golden.len() {
+        let mut altered = *golden;
+        altered[at] ^= 2;
+        assert!(decode_increment(&mut &altered[..]).is_err() && decode_increment(&mut &golden[..at]).is_err(), "{at}");
+    }
+}
+
+/// The alarm of the old cluster refuses the put once more, as it did.
+#[test]
+fn increments_must_go_on_from_their_archive() {
+    let (bench, old) = (Bench::new(), old_state().read_view());
+    let (last, revision) = (old.applied.0, old.position.revision.0);
+    let one = |index, term, required_level| {
+        let header = Some(entry::Header { required_level, ..Default::default() });
+        let data = entry::Entry { header, ..entry(put("refused", "", 0)) }.encode_to_vec().into();
+        vec![admin::LogEntry { index, term, membership: false, data }]
+    };
+    let restore = |said: &admin::LogResponse, until| {
+        fs::write(bench.path("increments"), encode_increment(said)).unwrap();
+        run(&Restore {
+            increments: Some(Increments { file: bench.path("increments"), until }),
+            ..bench.restore("data")
+        })
+    };
+    let sound = increment(revision, one(last + 1, 3, 1));
+    for (said, until, why) in [
+        (&increment(revision, one(last + 2, 3, 1)), Until::End, "lack entry"),
+        (&increment(revision, one(last, 4, 1)), Until::End, "another history"),
+        (&increment(revision + 1, one(last + 1, 3, 1)), Until::End, "another history"),
+        (&admin::LogResponse { header: None, ..sound.clone() }, Until::End, "another history"),
+        (&increment(revision, one(last + 1, 3, 99)), Until::End, "later version"),
+        (&sound, Until::Revision(Revision(revision + 1)), "end at revision"),
+    ] {
+        let refusal = restore(said, until).unwrap_err().to_string();
+        assert!(refusal.contains(why) && !bench.path("data").exists(), "{refusal}");
+    }
+    let restored = restore(&sound, Until::End).unwrap();
+    assert_eq!((restored.origin.index.0, restored.origin.revision.0), (last + 1, revision));
+    assert_ne!(restored.cluster, run(&bench.restore("without")).unwrap().cluster);
 }

@@ -93,13 +93,18 @@ impl Service {
         wanted.then(|| stream.peer_addr().ok()).flatten().map(Origin)
     }
 
-    pub(super) async fn call(self: Rc<Self>, mut request: Request<Incoming>, origin: Option<Origin>) -> Response<Body> {
+    pub(super) async fn call(
+        self: Rc<Self>,
+        mut request: Request<Incoming>,
+        origin: Option<Origin>,
+        appetite: api::Appetite,
+    ) -> Response<Body> {
         if let Some(origin) = origin {
             request.extensions_mut().insert(origin);
         }
         // Boxed, so that the calls that come all the time are not as large as these.
         match (&self.api, &self.gateway) {
-            (Some(api), _) if for_grpc(&request) => Rc::clone(api).call(request).await,
+            (Some(api), _) if for_grpc(&request) => Rc::clone(api).call(request, Some(appetite)).await,
             (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
                 let (parts, body) = request.into_parts();
                 Box::pin(self.http.access().give(&parts, gateway.call(&parts, body))).await

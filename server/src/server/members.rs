@@ -10,11 +10,11 @@ use crate::{
     discovery,
     failure::Failure,
     members::Member,
-    node::{Claim, JoinAnswer, JoinAsk, Opening, Prepared, Roster, datadir::has_member},
+    node::{Claim, JoinAnswer, JoinAsk, Opening, Prepared, Roster, datadir::has_member, datadir::note_members},
     peer::{self, Greeted, Me, Peers, PeersConfig, Timing},
     state,
     tls::{self, Dialer},
-    types::MemberId,
+    types::{ClusterId, MemberId},
 };
 
 /// How often a first start says whom it waits for.
@@ -121,6 +121,17 @@ pub(super) async fn cast_out(peers: &Peers) -> Failure {
 pub(super) async fn say_removed(me: MemberId, mut roster: watch::Receiver<Roster>) {
     if roster.wait_for(|roster| roster.removed.contains(&me)).await.is_ok() {
         tracing::info!("this member was removed; it ends as soon as a member that stays says that it knows");
+    }
+}
+
+/// Keeps the data folder's note of where the others are.
+pub(super) async fn note(folder: std::path::PathBuf, cluster: ClusterId, mut roster: watch::Receiver<Roster>) {
+    roster.mark_changed();
+    while roster.changed().await.is_ok() {
+        let (folder, now) = (folder.clone(), roster.borrow_and_update().clone());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || note_members(&folder, cluster, &now)).await {
+            tracing::warn!(%error, "cannot note where the other members are");
+        }
     }
 }
 

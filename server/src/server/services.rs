@@ -10,7 +10,7 @@ use crate::{
     gateway::{Gateway, Routes},
     http::{Access, Checks, Face, Http, MethodLabels, Shared},
     metrics::{Audited, Calls, Checked},
-    node::{self, Elections, HistoryPace, InitialMember, KeepLog, Mode, NodeConfig},
+    node::{self, Care, Elections, HistoryPace, InitialMember, KeepLog, Mode, NodeConfig},
     tls::Certificates,
     traces::Traces,
     types::{ClusterId, MemberId},
@@ -42,6 +42,7 @@ pub(super) fn node_config(config: &Config) -> NodeConfig {
         hold_ballast: true,
         keep_log: keep_log(config.raft_log),
         history_pace: HistoryPace { batch: config.compaction.batch, rest_ms: milliseconds(config.compaction.rest) },
+        care: Care { scrub: config.checks.scrub, heals: config.checks.heals },
         watch_progress_interval_ms: milliseconds(config.watch_progress_interval),
         max_watchers: MaxWatchers {
             in_all: config.limits.watchers,

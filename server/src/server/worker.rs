@@ -19,6 +19,7 @@ use tokio::{
 
 use super::connection::{Ending, Service, Settings, Wire};
 use crate::{
+    api::Appetite,
     node::{Handle, Node},
     places::{Place, Places},
 };
@@ -107,8 +108,8 @@ async fn work(
         let (service, ending, open) = (Rc::clone(&service), ending.clone(), Arc::clone(&open));
         connections.spawn_local(async move {
             let _place = place;
-            let origin = service.origin(&wire);
-            let call = move |request| Rc::clone(&service).call(request, origin);
+            let (origin, appetite) = (service.origin(&wire), Appetite::default());
+            let call = move |request| Rc::clone(&service).call(request, origin, appetite.clone());
             if let Err(error) = wire.serve(call, settings, ending).await {
                 // What clients and networks do to connections is nothing to act upon.
                 tracing::debug!(%error, "connection ended");

@@ -178,8 +178,15 @@ impl State {
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
         let Committed { index, term, entry, membership } = committed;
         let before = self.settled.position.revision;
-        let mut applied =
-            Applied { index, request: None, reply: Ok(Reply::Done), revision: before, effects: Effects::default() };
+        let (is_whole, written_before) = (self.mark.is_none(), writer.digest());
+        let mut applied = Applied {
+            index,
+            request: None,
+            reply: Ok(Reply::Done),
+            revision: before,
+            effects: Effects::default(),
+            digest: None,
+        };
         if let Some(entry) = entry {
             let (header, command) = admit(index, entry)?;
             applied.request = header.request_id;
@@ -197,6 +204,12 @@ impl State {
         }
         self.settled.applied = index;
         self.settled.term = term;
+        // A compaction rewrites what is left to be rewritten, which is less after a crash in it.
+        let written =
+            if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
+        let at = self.settled.position;
+        let stands = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
+        applied.digest = is_whole.then(|| crc32c::crc32c_append(written, stands.as_flattened()));
         Ok(applied)
     }
 

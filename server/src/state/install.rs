@@ -14,7 +14,7 @@ use crate::{
     auth,
     engine::{Family, Key, MetaKey, Read, Replacement, View},
     mutants::{self, Mutant},
-    mvcc::ReadView,
+    mvcc::{Position, ReadView},
     quotas::Prefixes,
     types::{LogIndex, Revision, Term},
 };
@@ -42,6 +42,13 @@ impl Point {
             compacted: settled.position.compacted,
             conf_state: settled.conf_state,
         })
+    }
+
+    /// That value, for a state that remembers no request.
+    #[must_use]
+    pub fn into_value(self) -> Bytes {
+        let Self { index: applied, term, revision, compacted, conf_state } = self;
+        Settled { applied, term, position: Position { revision, compacted }, conf_state, ..Settled::fresh() }.encode()
     }
 
     /// Of a view that shows the state after a whole entry; None if it shows anything else.

@@ -124,6 +124,9 @@ pub struct Applied {
     /// Of the key space after the entry; of a request that was applied before, after that.
     pub revision: Revision,
     pub effects: Effects,
+    /// Of what it wrote, of what that replaced, and of where the key space stands: the same on all members. None: a part of it
+    /// was done before a crash.
+    pub digest: Option<u32>,
 }
 
 /// What a member must do beside answering.

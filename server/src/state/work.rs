@@ -54,6 +54,8 @@ pub(super) struct Writer {
     view: View,
     limits: Limits,
     watched: bool,
+    /// Of the batches before this one.
+    digest: u32,
     /// Those that have a quota, as of the last entry.
     pub(super) prefixes: Arc<Prefixes>,
 }
@@ -61,7 +63,12 @@ pub(super) struct Writer {
 impl Writer {
     /// `view` is the newest one. `watched`: somebody may want to be told of changes.
     pub(super) fn new(engine: Engine, view: View, limits: Limits, watched: bool, prefixes: Arc<Prefixes>) -> Self {
-        Self { batch: Batch::new(view.clone()), engine, view, limits, watched, prefixes }
+        Self { batch: Batch::new(view.clone()), engine, view, limits, watched, digest: 0, prefixes }
+    }
+
+    /// Of all that was filled in so far.
+    pub(super) fn digest(&self) -> u32 {
+        self.digest.wrapping_add(self.batch.digest())
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -72,6 +79,7 @@ impl Writer {
     pub(super) fn write(&mut self, settled: &Settled) {
         #[cfg(test)]
         self.die_when_told();
+        self.digest = self.digest();
         if mutants::is(Mutant::AppliedOutsideBatch) {
             self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
         }

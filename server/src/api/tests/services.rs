@@ -121,7 +121,7 @@ impl Client {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap()).await;
+        let response = Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap(), None).await;
         (Requests(sender), replies(response))
     }
 
@@ -139,7 +139,7 @@ impl Client {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        replies(Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap()).await)
+        replies(Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap(), None).await)
     }
 
     pub(super) async fn unary<R: Message + Default>(&self, path: &str, message: &impl Message) -> Result<R, String> {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    ARCHIVE, DataDir, DataDirError, Folder, Identity, KV, LOG, MODE, identity, read_identity,
+    ARCHIVE, DataDir, DataDirError, Folder, Identity, KV, LOG, MODE, identity, known, read_identity,
     unfinished::{Successor, Unfinished},
     write_identity,
 };
@@ -21,7 +21,7 @@ const LOG_ASIDE: &str = "log.aside-";
 /// The log that takes its place, until it is whole.
 const LOG_NEW: &str = "log.new";
 /// Whom a member knew before it became another cluster's.
-const KNOWN: &str = "known-peers";
+const KNOWN: &str = known::FILE.name;
 const KNOWN_ASIDE: &str = "known-peers.aside-";
 
 /// A locked folder into which an archive is being put.
@@ -76,7 +76,7 @@ impl Building {
 
     /// Takes away everything that may have been made, and nothing else.
     fn clear(&self) -> Result<(), DataDirError> {
-        for name in [identity::FILE.name, identity::FILE.new_name, LOG, KV, ARCHIVE] {
+        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, ARCHIVE]) {
             remove(&self.folder, name)?;
         }
         Ok(())
@@ -191,6 +191,7 @@ impl DataDir {
             if folder.has(KNOWN)? {
                 fs::rename(folder.path.join(KNOWN), folder.path.join(self.aside(KNOWN_ASIDE))).map_err(failed)?;
             }
+            known::FILE.names().try_for_each(|name| remove(folder, name))?;
             // Of the old cluster, if there is any; nothing in it is a promise of the new one.
             remove(folder, ARCHIVE)?;
             DirBuilder::new().mode(MODE).create(self.archive_dir()).map_err(failed)?;
@@ -205,7 +206,7 @@ impl DataDir {
     }
 }
 
-fn remove(folder: &Folder, name: &str) -> Result<(), DataDirError> {
+pub(super) fn remove(folder: &Folder, name: &str) -> Result<(), DataDirError> {
     let path = folder.path.join(name);
     let removed = match fs::symlink_metadata(&path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(&path),

@@ -17,8 +17,14 @@ use crate::{
 
 /// Format of the data folder that this version writes; it reads this one only, as there was none before it.
 pub const FORMAT: u32 = 1;
-pub(super) const FILE: Sealed =
-    Sealed { name: "identity", new_name: "identity.new", word: "conclave-data", format: FORMAT, max_bytes: 64 * 1024 };
+pub(super) const FILE: Sealed = Sealed {
+    name: "identity",
+    new_name: "identity.new",
+    copy: Some("identity.copy"),
+    word: "conclave-data",
+    format: FORMAT,
+    max_bytes: 64 * 1024,
+};
 
 /// Who a member is.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,9 +17,10 @@ use crate::{node::log::LogIo, types::MemberId};
 
 /// Far more members than raft can serve; what would make the file longer is refused.
 const MAX_PEERS: usize = 1024;
-const FILE: Sealed = Sealed {
+pub(super) const FILE: Sealed = Sealed {
     name: "known-peers",
     new_name: "known-peers.new",
+    copy: Some("known-peers.copy"),
     word: "conclave-known-peers",
     format: 1,
     // A peer takes about 50 bytes.

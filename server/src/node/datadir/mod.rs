@@ -3,6 +3,8 @@
 //! ```text
 //! DATA/identity    who this member is; written first, before anything else is made
 //! DATA/known-peers under which incarnation it knows the other members
+//! DATA/*.copy      of those two, for when one rots
+//! DATA/members     where the others are, for when the state is lost
 //! DATA/unfinished  somebody else works on the folder: no member starts in it
 //! DATA/log/        the raft log (room `log`), or a link to where `--wal-dir` had it made
 //! DATA/kv/         the state (room `engine`)
@@ -37,6 +39,7 @@
 //! # Not here
 //! What is in `log/` and `kv/`; whether the identity fits the configured cluster (`node`).
 
+mod addresses;
 mod identity;
 mod known;
 mod origin;
@@ -59,6 +62,7 @@ use rustix::fs::{Access, FlockOperation};
 
 use super::log::{LogOptions, RealIo};
 
+pub use addresses::{note_members, noted_members};
 pub use building::Building;
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::KnownPeers;
@@ -98,7 +102,7 @@ pub enum DataDirError {
     Locked(PathBuf),
     #[error(
         "data folder {0} belongs to an etcd member (it holds `member/`). It was not touched. Give this member an empty \
-         folder with --data-dir"
+         folder with --data-dir; `conclavectl import etcd-snapshot` makes one with etcd's data"
     )]
     Etcd(PathBuf),
     #[error(
@@ -180,7 +184,7 @@ struct Folder {
 /// Whether some member's data is in a folder, which may not exist.
 #[must_use]
 pub fn has_member(path: &Path) -> bool {
-    path.join(identity::FILE.name).is_file()
+    identity::FILE.names().any(|name| path.join(name).is_file())
 }
 
 impl DataDir {
@@ -206,6 +210,7 @@ impl DataDir {
             Some(identity) => {
                 let dir = Self { folder, identity };
                 dir.make_parts()?;
+                dir.mend();
                 Ok(Opened::Existing(dir))
             }
             None => {
@@ -313,6 +318,25 @@ impl DataDir {
         self.folder.sync()?;
         self.make_parts()?;
         Ok(Some(aside))
+    }
+
+    /// The member has a whole state again.
+    ///
+    /// # Errors
+    /// [`DataDirError::Failed`].
+    pub fn remove_state_aside(&self) -> Result<(), DataDirError> {
+        building::remove(&self.folder, KV_ASIDE)
+    }
+
+    /// One sound copy is enough to start with, so a full disk is no reason not to.
+    fn mend(&self) {
+        for file in [identity::FILE, known::FILE] {
+            match file.mend(&self.folder.io) {
+                Ok(false) => {}
+                Ok(true) => tracing::warn!(target: "conclave", file = file.name, "one of two copies was written anew"),
+                Err(error) => tracing::warn!(target: "conclave", file = file.name, %error, "only one copy is sound"),
+            }
+        }
     }
 
     /// Makes `log/` and `kv/` while the member is being founded; later their absence is an error.

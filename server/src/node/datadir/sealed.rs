@@ -2,11 +2,14 @@
 //! read. The checksum covers the first line up to it and everything behind it.
 //!
 //! A file is replaced whole: the new one is written beside it, synced and renamed, so that a crash leaves the old one or
-//! the new one.
+//! the new one. What no other member could give back has a copy, which is written behind it and read if it is damaged or gone.
 
 use std::io;
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use crate::node::log::LogIo;
 
@@ -16,6 +19,7 @@ pub(super) struct Sealed {
     pub(super) name: &'static str,
     /// Never read: what a crash leaves while the file is being written.
     pub(super) new_name: &'static str,
+    pub(super) copy: Option<&'static str>,
     pub(super) word: &'static str,
     /// That this version writes; it reads this one only, as there was none before it.
     pub(super) format: u32,
@@ -41,17 +45,40 @@ impl From<io::Error> for Unsealed {
 impl Sealed {
     /// What the folder holds; `None` if there is no such file.
     pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, Unsealed> {
-        if !io.list()?.iter().any(|name| name == self.name) {
+        self.sound(io)?.map(|bytes| self.decode(&bytes)).transpose()
+    }
+
+    /// Makes file and copy the same again, if one of them is sound. True: they were not.
+    pub(super) fn mend(&self, io: &impl LogIo) -> io::Result<bool> {
+        let Ok(Some(sound)) = self.sound(io) else { return Ok(false) };
+        let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&sound);
+        self.names().find(differs).map_or(Ok(false), |name| self.replace(io, name, &sound).map(|()| true))
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        [self.name].into_iter().chain(self.copy)
+    }
+
+    fn sound(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, Unsealed> {
+        match (self.bytes(io, self.name), self.copy) {
+            (Ok(None), Some(copy)) => self.bytes(io, copy),
+            (Err(why @ Unsealed::Corrupt(_)), Some(copy)) => self.bytes(io, copy)?.ok_or(why).map(Some),
+            (read, _) => read,
+        }
+    }
+
+    fn bytes(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, Unsealed> {
+        if !io.list()?.iter().any(|listed| listed == name) {
             return Ok(None);
         }
-        let file = io.open(self.name)?;
+        let file = io.open(name)?;
         let len = io.len(&file)?;
         if len > self.max_bytes {
             return Err(Unsealed::Corrupt(format!("{len} bytes are too many")));
         }
         let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
         io.read_at(&file, 0, &mut bytes)?;
-        self.decode(&bytes).map(Some)
+        self.decode::<IgnoredAny>(&bytes).map(|_| Some(bytes))
     }
 
     /// Puts it in place at once and durably.
@@ -59,13 +86,18 @@ impl Sealed {
     /// # Errors
     /// If a file operation failed; then nothing may rely on the old content or on the new one.
     pub(super) fn write(&self, io: &impl LogIo, content: &impl Serialize) -> io::Result<()> {
+        let bytes = self.encode(content);
+        self.names().try_for_each(|name| self.replace(io, name, &bytes))
+    }
+
+    fn replace(&self, io: &impl LogIo, name: &str, bytes: &[u8]) -> io::Result<()> {
         if io.list()?.iter().any(|name| name == self.new_name) {
             io.unlink(self.new_name)?;
         }
         let file = io.create(self.new_name)?;
-        io.write_at(&file, 0, &self.encode(content))?;
+        io.write_at(&file, 0, bytes)?;
         io.sync_data(&file)?;
-        io.rename(self.new_name, self.name)?;
+        io.rename(self.new_name, name)?;
         io.sync_dir()
     }
 

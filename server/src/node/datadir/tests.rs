@@ -44,7 +44,7 @@ fn a_member_comes_back_as_itself() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("deep/down/data");
     let mut dir = found(&path);
-    assert_eq!(names(&path), ["archive", "identity", "kv", "log"]);
+    assert_eq!(names(&path), ["archive", "identity", "identity.copy", "kv", "log"]);
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     assert_eq!((dir.loose_permissions(), dir.log_options().must_exist), (None, false));
     drop(dir);
@@ -94,6 +94,7 @@ fn a_loose_folder_is_reported() {
 fn a_damaged_identity_is_not_believed() {
     let temp = tempfile::tempdir().unwrap();
     drop(found(temp.path()));
+    fs::remove_file(temp.path().join("identity.copy")).unwrap();
     let file = temp.path().join("identity");
     let good = fs::read(&file).unwrap();
     for place in 0..good.len() {
@@ -156,6 +157,7 @@ fn damaged_peers_are_not_believed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = found(temp.path());
     dir.known_peers().unwrap().remember(MemberId(7), 0xabc).unwrap();
+    fs::remove_file(temp.path().join("known-peers.copy")).unwrap();
     let file = temp.path().join("known-peers");
     let good = fs::read(&file).unwrap();
     for place in 0..good.len() {
@@ -224,4 +226,31 @@ fn the_log_may_stand_on_another_disk() {
     // A disk that is not there is a loss, not a fresh start.
     fs::rename(&log, temp.path().join("gone")).unwrap();
     assert!(refusal(&data).contains("`log` is missing"), "{}", refusal(&data));
+}
+
+#[test]
+fn one_copy_mends_the_other() {
+    let temp = tempfile::tempdir().unwrap();
+    found(temp.path()).known_peers().unwrap().remember(MemberId(7), 0xabc).unwrap();
+    for name in ["identity", "identity.copy", "known-peers", "known-peers.copy"] {
+        let file = temp.path().join(name);
+        let good = fs::read(&file).unwrap();
+        for is_gone in [false, true] {
+            if is_gone { fs::remove_file(&file) } else { fs::write(&file, &good[..40]) }.unwrap();
+            assert_eq!(existing(temp.path()).known_peers().unwrap().get(MemberId(7)), Some(0xabc));
+            assert_eq!(fs::read(&file).unwrap(), good, "{name}");
+        }
+    }
+}
+
+#[test]
+fn golden_members() {
+    let temp = tempfile::tempdir().unwrap();
+    let members = [10, 11].map(|id| (MemberId(id), vec![format!("http://m{id}:2380")])).into();
+    let roster = crate::node::Roster { members, learners: [MemberId(11)].into(), ..Default::default() };
+    note_members(temp.path(), ClusterId(0xc1), &roster).unwrap();
+    assert_eq!(fs::read_to_string(temp.path().join("members")).unwrap(), include_str!("golden/members"));
+    let noted = noted_members(temp.path(), ClusterId(0xc1)).unwrap();
+    assert_eq!(noted.iter().map(|one| (one.id.0, one.learner)).collect::<Vec<_>>(), [(10, false), (11, true)]);
+    assert_eq!(noted_members(temp.path(), ClusterId(0xc2)), None);
 }

@@ -20,6 +20,7 @@ use crate::{
 pub(super) const FILE: Sealed = Sealed {
     name: "unfinished",
     new_name: "unfinished.new",
+    copy: None,
     word: "conclave-unfinished",
     format: 1,
     max_bytes: 64 * 1024,

@@ -16,7 +16,7 @@ use crate::{
     error::Error,
     node::{
         Answer,
-        mailbox::{Carrier, InFlight, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, Mailbox, Outcome, Ticket, Waiting},
+        mailbox::{Carrier, InFlight, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, Mailbox, Outcome, Ticket, Urgency, Waiting},
         queue::{Queue, Taken},
         raft_thread::Event,
     },
@@ -71,7 +71,7 @@ impl World {
     }
 
     fn propose(&self, size: usize) -> Result<Waiting, Error> {
-        self.mailbox.propose(size, 100, |_| Bytes::new())
+        self.mailbox.propose(size, Urgency::Bulk, 100, |_| Bytes::new())
     }
 
     fn poll(&self, waiting: &mut Waiting) -> Poll<Outcome> {

@@ -8,7 +8,7 @@ use shuttle::{future, thread};
 use crate::{
     node::{
         Answer,
-        mailbox::{Carrier, InFlight, MAX_IN_FLIGHT, Mailbox, Outcome},
+        mailbox::{Carrier, InFlight, MAX_IN_FLIGHT, Mailbox, Outcome, Urgency},
         queue::{Queue, Taken},
         raft_thread::Event,
     },
@@ -46,7 +46,7 @@ fn each_handler_is_answered() {
             move || serve(&raft, &mailbox)
         });
         let carrier = future::spawn(Carrier::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
-        let ask = || mailbox.propose(1, 100, |_| Bytes::new()).expect("there is room");
+        let ask = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("there is room");
         // One gives up at once; its outcome finds nobody.
         drop(ask());
         let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(ask())).collect();

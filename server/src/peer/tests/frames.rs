@@ -27,7 +27,7 @@ use crate::{
     types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term},
 };
 
-const KINDS: [MessageKind; 19] = [
+const KINDS: [MessageKind; 21] = [
     MessageKind::Snapshot,
     MessageKind::Propose,
     MessageKind::Append,
@@ -46,6 +46,8 @@ const KINDS: [MessageKind; 19] = [
     MessageKind::LeaseAnswer,
     MessageKind::RecoverAsk,
     MessageKind::RecoverAnswer,
+    MessageKind::CompareAsk,
+    MessageKind::CompareAnswer,
     MessageKind::Recovered,
 ];
 
@@ -127,6 +129,8 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
         }
         MessageKind::LeaseAsk => Some(Aside::Asks((0..rng.random_range(0..9)).map(lease_ask).collect())),
         MessageKind::LeaseAnswer => Some(Aside::Answers((0..rng.random_range(0..9)).map(answer).collect())),
+        MessageKind::CompareAsk => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: None }),
+        MessageKind::CompareAnswer => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: Some(number(rng)) }),
         MessageKind::RecoverAsk => Some(Aside::Recover(Recover { question: number(rng), state: RecoverState::Asks })),
         MessageKind::RecoverAnswer => {
             let states = [RecoverState::Follows, RecoverState::Recovers, RecoverState::Confirms, RecoverState::Target];

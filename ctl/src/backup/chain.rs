@@ -1,0 +1,206 @@
+//! What happened between backups: chains of increments, in the folder `increments` of a place.
+//!
+//! Each increment begins with the entry that the one before ends with. So a chain is of one history, even if a cluster was founded
+//! again under the same id; and a backup names the chain that was being written when it was begun. Names say all that is needed
+//! to choose among increments:
+//!
+//! ```text
+//! CHAIN-LAST-TIME-REVISION-MARK.increment
+//! ```
+
+use std::{collections::VecDeque, fmt};
+
+use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use conclave_proto::conclave::admin::v1::{LogEntry, LogResponse};
+use conclave_server::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
+use prost::Message as _;
+use sha2::{Digest, Sha256};
+
+use super::{Catalog, Manifest, Place, retention::UNFINISHED, trouble::Doing};
+use crate::failure::{Failure, code};
+
+const FOLDER: &str = "increments";
+/// Requests at a time: there are many increments, and each is small.
+const AT_ONCE: usize = 8;
+
+/// The name of one; they sort by chain, and then as they follow each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Increment {
+    chain: u64,
+    /// Index of its last entry.
+    pub(crate) last: u64,
+    /// With it the chain has all that was acknowledged up to this time, and up to this revision.
+    pub(crate) time: DateTime<Utc>,
+    pub(crate) revision: i64,
+    /// Of its last entry.
+    mark: u64,
+}
+
+impl fmt::Display for Increment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { chain, last, time, revision, mark } = self;
+        write!(f, "{chain:016x}-{last:020}-{}-{revision}-{mark:016x}.increment", time.timestamp_millis())
+    }
+}
+
+fn mark(entry: &LogEntry) -> u64 {
+    u64::from_be_bytes(*Sha256::digest(entry.encode_to_vec()).first_chunk().expect("a digest has 32 bytes"))
+}
+
+impl Increment {
+    fn parse(name: &str) -> Option<Self> {
+        let [chain, last, time, revision, mark] = name.strip_suffix(".increment")?.split('-').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let [chain, mark] = [chain, mark].map(|hex| u64::from_str_radix(hex, 16).ok());
+        let time = DateTime::from_timestamp_millis(time.parse().ok()?)?;
+        let parsed =
+            Self { chain: chain?, last: last.parse().ok()?, time, revision: revision.parse().ok()?, mark: mark? };
+        (parsed.to_string() == name).then_some(parsed)
+    }
+
+    /// As manifests name it.
+    pub(crate) fn chain(&self) -> String {
+        format!("{:016x}", self.chain)
+    }
+
+    /// What follows `before`, or begins a chain, if a member that was `asked` then answered so. None: it does not follow.
+    pub(crate) fn behind(before: Option<Self>, asked: DateTime<Utc>, answer: &LogResponse) -> Option<Self> {
+        let (first, last) = answer.entries.first().zip(answer.entries.last())?;
+        let (time, revision) = match before {
+            Some(before) if before.mark != mark(first) => return None,
+            Some(before) if last.index < answer.applied_index => (before.time, before.revision),
+            _ => (asked, answer.header?.revision),
+        };
+        let chain = before.map_or_else(rand::random, |before| before.chain);
+        Some(Self { chain, last: last.index, time, revision, mark: mark(last) })
+    }
+
+    pub(crate) async fn store(&self, place: &Place, answer: &LogResponse) -> Result<(), Failure> {
+        let (place, name) = (place.below(FOLDER), self.to_string());
+        let stored = place.create(&name, place.keys.sealer().pass(encode_increment(answer).into(), true).into()).await;
+        // By an attempt whose answer was lost: the same name is the same entries, however they were encrypted.
+        if stored.is_err() && matches!(place.look(&name).await, Ok(Some(_))) { Ok(()) } else { stored }
+    }
+
+    /// With the index of its first entry.
+    async fn read(self, place: Place) -> Result<(u64, bytes::Bytes), Failure> {
+        let bad = |why: &dyn fmt::Display| self.bad(&place, why);
+        let object =
+            place.look(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
+        let object = object.ok_or_else(|| bad(&"it is gone, empty or too long"))?;
+        let stored =
+            place.piece(&object, 0, object.bytes).await.map_err(|error| place.failed(Doing::Reading, &error))?;
+        let bytes = place.keys.opener().pass(stored, true).map_err(|why| bad(&why))?;
+        let entries = decode_increment(&mut &bytes[..]).map_err(|why| bad(&why))?.entries;
+        if entries.last().map(mark) != Some(self.mark) {
+            return Err(bad(&"it is another one than its name says"));
+        }
+        Ok((entries[0].index, bytes))
+    }
+
+    fn bad(&self, place: &Place, why: &dyn fmt::Display) -> Failure {
+        Failure::new(code::ERROR, format!("{self} in {}: {why}", place.shown()))
+            .hint("What lies in front of it can be restored with --to-revision, and a backup alone by its name.")
+    }
+}
+
+/// All increments of a place, in order.
+pub(crate) struct Chains(Vec<Increment>);
+
+impl Chains {
+    pub(crate) async fn list(place: &Place) -> Result<Self, Failure> {
+        let listed = place.below(FOLDER).list().await?;
+        let mut all: Vec<_> =
+            listed.iter().filter_map(|object| Increment::parse(object.location.filename()?)).collect();
+        all.sort_unstable();
+        Ok(Self(all))
+    }
+
+    /// The chain that a backup names.
+    pub(crate) fn of(&self, backup: &Manifest) -> &[Increment] {
+        let chain = backup.chain.as_ref().and_then(|chain| u64::from_str_radix(chain, 16).ok());
+        let from = &self.0[self.0.partition_point(|one| Some(one.chain) < chain)..];
+        &from[..from.partition_point(|one| Some(one.chain) == chain)]
+    }
+
+    /// Those that lead from a backup to a point which is not before it.
+    ///
+    /// # Errors
+    /// If they end earlier.
+    pub(crate) fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], Failure> {
+        let chain = self.of(backup);
+        let behind = &chain[chain.partition_point(|one| one.last <= backup.index)..];
+        let reaches = match until {
+            Until::End => return Ok(behind),
+            Until::Revision(revision) if revision.0 == backup.revision => return Ok(&[]),
+            Until::Revision(revision) => behind.iter().position(|one| one.revision >= revision.0),
+            Until::Time(ms) => behind.iter().position(|one| one.time.timestamp_millis() >= ms),
+        };
+        reaches.map(|last| &behind[..=last]).ok_or_else(|| {
+            let (revision, time) =
+                behind.last().map_or((backup.revision, backup.created), |end| (end.revision, end.time));
+            let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+            Failure::new(
+                code::ERROR,
+                format!("what is stored behind {} ends at revision {revision}, {time}", backup.name),
+            )
+            .hint(format!(
+                "--to-revision={revision} restores that. `backup run --increments-every` stores what happens."
+            ))
+        })
+    }
+
+    /// Deletes those that lie behind no backup, and says how many. While one is damaged nobody knows which those are.
+    pub(crate) async fn sweep(&self, place: &Place, catalog: &Catalog, now: DateTime<Utc>) -> Result<usize, Failure> {
+        let (place, mut gone) = (place.below(FOLDER), 0);
+        for chain in
+            self.0.chunk_by(|a, b| a.chain == b.chain).filter(|_| catalog.good().count() == catalog.backups.len())
+        {
+            let end = chain[chain.len() - 1];
+            let oldest =
+                catalog.good().filter(|backup| backup.chain == Some(end.chain())).map(|backup| backup.index).min();
+            // A chain goes on from its last one, and begins before its first backup is there.
+            let needed =
+                oldest.map_or(if now - end.time >= UNFINISHED { u64::MAX } else { 0 }, |index| index.min(end.last));
+            for one in chain.iter().take_while(|one| one.last < needed) {
+                gone += usize::from(place.delete(&one.to_string()).await?);
+            }
+        }
+        Ok(gone)
+    }
+}
+
+impl Manifest {
+    /// Whether nothing is in it that happened behind the point.
+    pub(crate) fn is_before(&self, until: Until) -> bool {
+        match until {
+            Until::End => true,
+            Until::Revision(revision) => self.revision <= revision.0,
+            // Its time is cut to seconds.
+            Until::Time(ms) => (self.created + TimeDelta::seconds(1)).timestamp_millis() <= ms,
+        }
+    }
+}
+
+/// Reads and judges increments that follow a backup, and hands them out in order, decrypted.
+pub(crate) async fn read_increments(
+    place: &Place,
+    backup: &Manifest,
+    increments: &[Increment],
+    mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut later = increments.iter().map(|one| tokio::spawn(one.read(place.below(FOLDER))));
+    let (mut under_way, mut reached) = (VecDeque::from_iter(later.by_ref().take(AT_ONCE)), backup.index);
+    for one in increments {
+        let next = under_way.pop_front().expect("each is asked for before its turn");
+        let (first, bytes) = next.await.expect("it does not panic and is not aborted")?;
+        if first > std::mem::replace(&mut reached, one.last) {
+            return Err(one.bad(place, &"the one in front of it is missing"));
+        }
+        under_way.extend(later.next());
+        each(&bytes)?;
+    }
+    Ok(())
+}

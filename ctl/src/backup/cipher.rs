@@ -1,0 +1,202 @@
+//! Objects that only who has the key can read or alter: AES-256-GCM over segments, by the construction STREAM (Hoang,
+//! Reyhanitabar, Rogaway and Vizár, CRYPTO 2015, section 7).
+//!
+//! ```text
+//! head      `CNCLVENC`, u32 version, 8 that name the key, 32 random
+//! segment   64 KiB, the last one at most so much; 16 of tag. Nonce: 3 zeros, u64 number (big-endian), 1 for the last and else 0
+//! ```
+//! Each object has a key of its own, by HKDF-SHA256 with its head for salt, so no nonce is used twice.
+
+use std::{fmt, path::Path, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::{Bytes, BytesMut};
+use ring::{
+    aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, Nonce},
+    hkdf::{HKDF_SHA256, Salt},
+    hmac,
+};
+
+use crate::failure::Failure;
+
+const MAGIC: &[u8; 12] = b"CNCLVENC\x01\0\0\0";
+const HEAD: usize = MAGIC.len() + 8 + 32;
+const SEGMENT: usize = 64 << 10;
+
+type Key = [u8; 32];
+
+/// The first one encrypts, and all decrypt. Without any, objects pass as they are.
+#[derive(Clone, Default)]
+pub(crate) struct Keys(Arc<[Key]>);
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} keys", self.0.len())
+    }
+}
+
+/// Why an object is not read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Locked {
+    #[error("it is not encrypted in a way that this version knows")]
+    Format,
+    #[error("it was encrypted with a key that --encryption-key-file does not have")]
+    Key,
+    #[error("it was altered or cut after it was encrypted")]
+    Altered,
+}
+
+impl Keys {
+    /// One on each line, in base64.
+    pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
+        let bad = |why: &dyn fmt::Display| {
+            Failure::bad_args(format!("--encryption-key-file {}: {why}", file.display()))
+                .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
+        };
+        let text = std::fs::read_to_string(file).map_err(|error| bad(&error))?;
+        let keys: Option<Arc<[Key]>> =
+            text.split_whitespace().map(|key| STANDARD.decode(key).ok()?.try_into().ok()).collect();
+        keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| bad(&"each line is to be 32 bytes in base64"))
+    }
+
+    pub(super) fn are_given(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    pub(super) fn sealer(&self) -> Sealer {
+        self.salted(rand::random())
+    }
+
+    fn salted(&self, salt: [u8; 32]) -> Sealer {
+        let head = self.0.first().map_or_else(Vec::new, |key| [&MAGIC[..], &name(key), &salt].concat());
+        Sealer { segments: self.0.first().map(|key| Segments::new(key, &head)), head, held: BytesMut::new() }
+    }
+
+    pub(super) fn opener(&self) -> Opener {
+        Opener { keys: self.clone(), segments: None, held: BytesMut::new() }
+    }
+}
+
+fn name(key: &Key) -> Vec<u8> {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), MAGIC).as_ref()[..8].to_vec()
+}
+
+struct Segments {
+    key: LessSafeKey,
+    number: u64,
+}
+
+impl Segments {
+    fn new(key: &Key, head: &[u8]) -> Self {
+        let secret = Salt::new(HKDF_SHA256, head).extract(key);
+        let own = secret.expand(&[], &AES_256_GCM).expect("a key is no longer than one digest");
+        Self { key: LessSafeKey::new(own.into()), number: 0 }
+    }
+
+    /// Cuts `held` into segments. One is held back until `ends`, for it may be the last.
+    fn cut(&mut self, held: &mut BytesMut, size: usize, ends: bool) -> Vec<(Nonce, BytesMut)> {
+        let count = held.len().saturating_sub(1) / size + usize::from(ends);
+        let segment = |_| {
+            let (segment, mut nonce) = (held.split_to(size.min(held.len())), [0; 12]);
+            nonce[3..11].copy_from_slice(&self.number.to_be_bytes());
+            nonce[11] = held.is_empty().into();
+            self.number += 1;
+            (Nonce::assume_unique_for_key(nonce), segment)
+        };
+        (0..count).map(segment).collect()
+    }
+}
+
+/// Encrypts one object.
+pub(super) struct Sealer {
+    segments: Option<Segments>,
+    head: Vec<u8>,
+    held: BytesMut,
+}
+
+impl Sealer {
+    /// What is to be stored for the next bytes; `ends`: they are the last.
+    pub(super) fn pass(&mut self, bytes: Bytes, ends: bool) -> Bytes {
+        let Some(segments) = &mut self.segments else { return bytes };
+        self.held.extend_from_slice(&bytes);
+        let mut out = std::mem::take(&mut self.head);
+        for (nonce, mut segment) in segments.cut(&mut self.held, SEGMENT, ends) {
+            let tag = segments.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut segment);
+            out.extend_from_slice(&segment);
+            out.extend_from_slice(tag.expect("a segment is not too long").as_ref());
+        }
+        out.into()
+    }
+}
+
+/// Decrypts one object. That it is whole is known only at its end.
+pub(super) struct Opener {
+    keys: Keys,
+    segments: Option<Segments>,
+    held: BytesMut,
+}
+
+impl Opener {
+    /// The first bytes must hold all of the head.
+    pub(super) fn pass(&mut self, mut bytes: Bytes, ends: bool) -> Result<Bytes, Locked> {
+        let segments = match &mut self.segments {
+            Some(segments) => segments,
+            None if !self.keys.are_given() => return Ok(bytes),
+            None => {
+                let head = bytes.split_to(HEAD.min(bytes.len()));
+                let named = head.strip_prefix(MAGIC).ok_or(Locked::Format)?;
+                let key = self.keys.0.iter().find(|key| named.starts_with(&name(key))).ok_or(Locked::Key)?;
+                self.segments.insert(Segments::new(key, &head))
+            }
+        };
+        self.held.extend_from_slice(&bytes);
+        let mut out = Vec::with_capacity(self.held.len());
+        for (nonce, mut segment) in segments.cut(&mut self.held, SEGMENT + MAX_TAG_LEN, ends) {
+            out.extend_from_slice(
+                segments.key.open_in_place(nonce, Aad::empty(), &mut segment).map_err(|_| Locked::Altered)?,
+            );
+        }
+        Ok(out.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open(keys: &[Key], sealed: &[u8]) -> Result<Vec<u8>, Locked> {
+        let (mut opener, mut all) = (Keys(keys.into()).opener(), Vec::new());
+        for piece in sealed.chunks(50_000).chain([&[][..]]) {
+            all.extend(opener.pass(Bytes::copy_from_slice(piece), piece.is_empty())?);
+        }
+        Ok(all)
+    }
+
+    /// The golden file was made by another implementation, from the description.
+    #[test]
+    fn the_format_is_the_documented_one() {
+        let sealed = Keys([[1; 32]].into()).salted([2; 32]).pass("hello".into(), true);
+        assert_eq!(STANDARD.encode(sealed), include_str!("golden/encrypted").trim());
+    }
+
+    #[test]
+    fn only_the_whole_object_opens_and_only_by_its_key() {
+        let (key, other, whole) = ([1; 32], [2; 32], SEGMENT + MAX_TAG_LEN);
+        for length in [0, 1, SEGMENT, SEGMENT + 1, 3 * SEGMENT] {
+            let (plain, mut sealer) = (vec![7; length], Keys([key, other].into()).sealer());
+            let sealed = [sealer.pass(plain.clone().into(), false), sealer.pass(Bytes::new(), true)].concat();
+            assert_eq!(open(&[other, key], &sealed), Ok(plain));
+            assert_eq!(open(&[other], &sealed), Err(Locked::Key));
+            for at in (0..HEAD).chain((HEAD..sealed.len()).step_by(whole / 2)) {
+                let mut altered = sealed.clone();
+                altered[at] ^= 1;
+                assert!(open(&[key], &altered).is_err() && open(&[key], &sealed[..at]).is_err(), "{at} of {length}");
+            }
+            let mut swapped = sealed;
+            if let Some(two) = swapped.get_mut(HEAD..HEAD + 2 * whole) {
+                two.rotate_left(whole);
+                assert_eq!(open(&[key], &swapped), Err(Locked::Altered));
+            }
+        }
+    }
+}

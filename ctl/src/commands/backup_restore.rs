@@ -1,0 +1,133 @@
+//! `backup restore`, and the same as a trial whose folder is thrown away.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::Write,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use conclave_server::{
+    engine::Family,
+    inspect::Stopped,
+    node::{
+        InitialMember,
+        datadir::{Building, DataDirError},
+    },
+    restore::{Increments, Restore, Until},
+    types::Revision,
+};
+
+use super::{
+    backup::{fetch, one},
+    restore,
+};
+use crate::{
+    backup::{Chains, Manifest, Place, catalog, read_increments},
+    cli::{Globals, Moment, NewMember},
+    failure::{Failure, code},
+    print::{Progress, emit},
+};
+
+/// Files beside a data folder, for as long as this lives: all is judged before anything is made of it.
+struct Fetched {
+    archive: PathBuf,
+    increments: Option<Increments>,
+}
+
+impl Fetched {
+    async fn beside(folder: &Path, place: &Place, backup: &Manifest, until: Option<Until>) -> Result<Self, Failure> {
+        let named = |end| PathBuf::from(format!("{}.{end}", folder.components().as_path().display()));
+        let mut fetched = Self { archive: named("restoring"), increments: None };
+        // Of an attempt that was killed.
+        let _ = (fs::remove_file(&fetched.archive), fs::remove_file(named("increments")));
+        place.may_read(backup)?;
+        if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
+            let chains = Chains::list(place).await?;
+            let wanted = chains.leading(backup, until)?;
+            let file = &fetched.increments.insert(Increments { file: named("increments"), until }).file;
+            let cannot = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
+            let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(cannot)?;
+            let (mut progress, mut done) = (Progress::new(), 0);
+            let read = read_increments(place, backup, wanted, |bytes| {
+                done += 1;
+                progress.say(|| format!("{done} of {} increments", wanted.len()));
+                out.write_all(bytes).map_err(cannot)
+            })
+            .await;
+            progress.end();
+            read?;
+        }
+        fetch(place, backup, &fetched.archive).await?;
+        Ok(fetched)
+    }
+}
+
+impl Drop for Fetched {
+    fn drop(&mut self) {
+        let _ = (fs::remove_file(&self.archive), self.increments.as_ref().map(|all| fs::remove_file(&all.file)));
+    }
+}
+
+pub(super) async fn run(
+    globals: &Globals,
+    place: &Place,
+    (name, moment): (Option<&str>, &Moment),
+    member: &NewMember,
+    once: bool,
+) -> Result<(), Failure> {
+    let work = restore::work(member)?;
+    match Building::may_begin(&work.data_dir) {
+        Err(DataDirError::Occupied(_)) if once => {
+            return emit(format!("{} holds a member, and stays as it is\n", work.data_dir.display()).as_bytes());
+        }
+        Err(error) => return Err(restore::failure(&error.into())),
+        Ok(()) => {}
+    }
+    let until = moment.to_revision.map(|revision| Until::Revision(Revision(revision)));
+    let until = until.or(moment.to_time.map(|time| Until::Time(time.timestamp_millis())));
+    let backup = match until {
+        Some(until) if name.is_none() => catalog(place).await?.good().rfind(|backup| backup.is_before(until)).cloned(),
+        _ => Some(one(place, name).await?).filter(|backup| backup.is_before(until.unwrap_or(Until::End))),
+    };
+    let backup = backup.ok_or_else(|| {
+        Failure::new(code::ERROR, "a restore goes forward from a backup, and there is none that is early enough")
+            .hint("`conclavectl backup list` shows what is there.")
+    })?;
+    let fetched =
+        Fetched::beside(&work.data_dir, place, &backup, until.or(name.is_none().then_some(Until::End))).await?;
+    restore::make(
+        globals,
+        &Restore { file: fetched.archive.clone(), increments: fetched.increments.clone(), ..work },
+        None,
+    )
+}
+
+/// Restores a backup and all that follows it below a folder, reads what came of it, and says so.
+pub(super) async fn rehearse(place: &Place, backup: &Manifest, within: &Path) -> Result<String, Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
+    let folder = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
+    let (data_dir, name) = (folder.path().join("data"), "trial".to_owned());
+    let fetched = Fetched::beside(&data_dir, place, backup, Some(Until::End)).await?;
+    let work = Restore {
+        file: fetched.archive.clone(),
+        increments: fetched.increments.clone(),
+        data_dir: data_dir.clone(),
+        initial: vec![InitialMember { name: name.clone(), peer_urls: vec!["http://localhost:2380".to_owned()] }],
+        name,
+        ..Restore::default()
+    };
+    // Increments are stored meanwhile.
+    let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
+        let revision = work.run(&mut |_, _, _| {})?.origin.began;
+        let (stopped, mut keys) = (Stopped::open(&data_dir)?, 0_u64);
+        stopped.log()?;
+        stopped.state(&data_dir)?.records(Family::Cur, &mut |_, _| {
+            keys += 1;
+            true
+        });
+        Ok((revision, keys))
+    });
+    let (revision, keys) = done.await.expect("it does not panic and is not aborted").map_err(|error| failed(&error))?;
+    Ok(format!("{} was restored on trial: revision {revision}, {keys} keys", backup.name))
+}

@@ -1,0 +1,65 @@
+//! `backup run --increments-every`: asks a member what it has applied since the last time, and stores that.
+
+use chrono::Utc;
+use conclave_proto::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
+
+use super::{Session, ask, endpoint};
+use crate::{
+    backup::{Increment, Place},
+    client::{Client, Fault, Repeat},
+    failure::{Failure, code},
+};
+
+pub(super) struct Shipper<'s> {
+    session: &'s Session,
+    place: &'s Place,
+    /// Who answered last, and keeps its log for the next time.
+    client: Option<Client>,
+    /// Where the chain ends; its time goes on while nothing happens.
+    pub(super) end: Option<Increment>,
+}
+
+impl<'s> Shipper<'s> {
+    pub(super) fn new(session: &'s Session, place: &'s Place, end: Option<Increment>) -> Self {
+        Self { session, place, client: None, end }
+    }
+
+    /// Stores all that is acknowledged now. If the chain cannot go on, another one begins.
+    pub(super) async fn ship(&mut self) -> Result<(), Failure> {
+        let mut goal = None;
+        while self.end.zip(goal).is_none_or(|(end, goal)| end.last < goal) {
+            let Some((next, answer)) = self.ask().await? else {
+                self.end.take().ok_or_else(|| Failure::new(code::ERROR, "no member has its last entry in its log"))?;
+                goal = None;
+                continue;
+            };
+            if self.end.is_none_or(|end| end.last < next.last) {
+                next.store(self.place, &answer).await?;
+            }
+            self.end = Some(next);
+            goal.get_or_insert(answer.applied_index);
+        }
+        Ok(())
+    }
+
+    /// None: of the members that answer none can go on from the end.
+    async fn ask(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
+        let others = self.session.config.targets.iter().map(|target| endpoint::alone(self.session, target.clone()));
+        let (mut answered, mut failure) = (false, None);
+        for mut client in self.client.take().into_iter().chain(others) {
+            let (asked, request) = (Utc::now(), LogRequest { first: self.end.map_or(0, |end| end.last) });
+            match ask!(client, Repeat::Yes, AdminClient.log, request) {
+                Ok(answer) => {
+                    if let Some(next) = Increment::behind(self.end, asked, &answer) {
+                        self.client = Some(client);
+                        return Ok(Some((next, answer)));
+                    }
+                    answered = true;
+                }
+                Err(Fault::Status(status)) if status.code() == tonic::Code::OutOfRange => answered = true,
+                Err(fault) => failure = Some(fault.into()),
+            }
+        }
+        failure.filter(|_| !answered).map_or(Ok(None), Err)
+    }
+}

@@ -1,0 +1,172 @@
+//! Reading the source: all keys at one revision, a page at a time, and then their changes.
+
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use conclave_client::{Client, Error, Keys};
+use conclave_proto::{
+    etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
+    mvccpb::{Event, event::EventType},
+};
+use conclave_server::state;
+
+use super::destination::{Changes, Destination};
+use crate::{
+    client::{self, Fault, Repeat},
+    commands::ask,
+    print::{Progress, emit},
+};
+
+/// etcdctl says as often how far it is.
+const REPORT: Duration = Duration::from_secs(30);
+/// Keys of one page.
+const PAGE: i64 = 1_000;
+
+pub(super) struct Mirror {
+    pub(super) source: Client,
+    pub(super) destination: Destination,
+    pub(super) prefix: Bytes,
+    /// What keys begin with there.
+    pub(super) renamed: Bytes,
+}
+
+fn below(prefix: &Bytes) -> RangeRequest {
+    let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
+    RangeRequest { key, range_end: state::behind(prefix), limit: PAGE, ..Default::default() }
+}
+
+/// Where the next page begins, if there is one.
+fn behind(page: &RangeResponse) -> Option<Bytes> {
+    page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat().into())
+}
+
+impl Mirror {
+    /// Where the source stands, and whether the destination has keys.
+    pub(super) async fn look(&self) -> Result<(pb::ResponseHeader, bool), Error> {
+        let count = |prefix| RangeRequest { count_only: true, ..below(prefix) };
+        let here = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
+        Ok((here, self.destination.client.range(count(&self.renamed)).await?.count > 0))
+    }
+
+    fn there(&self, key: &[u8]) -> Bytes {
+        [&self.renamed[..], &key[self.prefix.len()..]].concat().into()
+    }
+
+    /// Everything as it is at one revision, which is given back.
+    pub(super) async fn copy(&mut self, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
+        let (mut here, mut there, mut progress) = (below(&self.prefix), below(&self.renamed), Progress::new());
+        self.destination.write(Changes::new(), 0).await?;
+        loop {
+            let page = self.source.range(here.clone()).await?;
+            progress.say(|| format!("{} keys to go", page.count));
+            if here.revision == 0 {
+                here.revision = page.header.unwrap_or_default().revision;
+            }
+            let next = behind(&page);
+            let lease = |id| if leases.is_some() { id } else { 0 };
+            let mut wanted =
+                page.kvs.into_iter().map(|kv| (self.there(&kv.key), Some((kv.value, lease(kv.lease))))).collect();
+            if let Some(leases) = &mut leases {
+                let refused = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
+                leases.grant(&mut wanted).await.map_err(refused)?;
+            }
+            let range_end = next.as_ref().map_or_else(|| there.range_end.clone(), |next| self.there(next));
+            if self.destination.is_claimed() {
+                self.compare(RangeRequest { range_end: range_end.clone(), ..there.clone() }, &mut wanted).await?;
+            }
+            self.destination.write(wanted, if next.is_some() { 0 } else { here.revision }).await?;
+            let Some(next) = next else { break };
+            (here.key, there.key) = (next, range_end);
+        }
+        progress.end();
+        Ok(here.revision)
+    }
+
+    /// Deletes what a range has there and should not, and takes out of `wanted` what it has already.
+    async fn compare(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
+        loop {
+            let page = self.destination.client.range(range.clone()).await?;
+            let (next, mut stray) = (behind(&page), Changes::new());
+            for kv in page.kvs {
+                match wanted.get(&kv.key) {
+                    None => drop(stray.insert(kv.key, None)),
+                    Some(Some(same)) if *same == (kv.value, kv.lease) => drop(wanted.remove(&kv.key)),
+                    Some(_) => {}
+                }
+            }
+            self.destination.write(stray, 0).await?;
+            let Some(next) = next else { return Ok(()) };
+            range.key = next;
+        }
+    }
+
+    /// `report` makes a line of how many changes were copied, and up to which revision.
+    pub(super) async fn follow(&mut self, from: i64, report: fn(u64, i64) -> String) -> Result<Infallible, Error> {
+        let mut watcher = self.source.watch(Keys::prefix(self.prefix.clone()), from);
+        let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT, REPORT);
+        loop {
+            tokio::select! {
+                changes = watcher.next() => {
+                    let mut changes = changes?;
+                    // What came during the last write shares the next one.
+                    while changes.events.len() < PAGE as usize
+                        && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
+                    {
+                        let more = more?;
+                        changes.events.extend(more.events);
+                        changes.revision = more.revision;
+                    }
+                    self.write(&changes.events, changes.revision).await?;
+                }
+                _ = reports.tick() => {
+                    // Who does not read on wants the copy all the same.
+                    let _ = emit((report(self.destination.copied, self.destination.revision()) + "\n").as_bytes());
+                }
+            }
+        }
+    }
+
+    /// What one revision changed is written together, if that is allowed; and by `mirror` several revisions.
+    async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
+        let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        let mut gathered = Changes::new();
+        for together in events.chunk_by(|a, b| revision(a) == revision(b)) {
+            let change = |event: &Event| {
+                let kv = event.kv.as_ref()?;
+                Some((self.there(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
+            };
+            // A key that was changed twice is as it was left.
+            let mut more = together.iter().filter_map(change).collect();
+            if !self.destination.is_claimed() || !self.destination.takes(&gathered, &more) {
+                self.destination.write(std::mem::take(&mut gathered), revision(&together[0]) - 1).await?;
+            }
+            gathered.append(&mut more);
+        }
+        self.destination.write(gathered, up_to).await
+    }
+}
+
+/// Both clusters, for calls about leases.
+pub(super) struct Leases {
+    pub(super) here: client::Client,
+    pub(super) there: client::Client,
+}
+
+impl Leases {
+    /// Grants there, under the same ids, what these keys hang on. Those whose lease has ended are not wanted any more.
+    async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
+        for id in wanted.values().flatten().map(|(_, id)| *id).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+            let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+            let ttl = ask!(self.here, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
+            if ttl <= 0 {
+                wanted.retain(|_, change| change.as_ref().is_none_or(|(_, lease)| *lease != id));
+            } else if let Err(fault) =
+                ask!(self.there, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id })
+                && fault.text() != "etcdserver: lease already exists"
+            {
+                return Err(fault);
+            }
+        }
+        Ok(())
+    }
+}

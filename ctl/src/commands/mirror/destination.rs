@@ -1,0 +1,177 @@
+//! Writing to the other cluster. Each transaction moves the checkpoint, and is done only if that is as this run left it: so none
+//! that comes late undoes a later one, and of two mirrors the earlier one ends.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use conclave_client::{Client, Error, Keys};
+use conclave_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+    compare::{CompareTarget, TargetUnion},
+    request_op::Request,
+};
+use serde::{Deserialize, Serialize};
+
+/// Bytes that are written together; members take 1.5 MiB at least.
+const MOST_BYTES: usize = 1 << 20;
+/// Of one transaction whose outcome is not known.
+const ATTEMPTS: usize = 10;
+
+/// By key there: value and lease, or that it is deleted.
+pub(super) type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
+
+/// The value of the checkpoint, as JSON (`docs/disk-format.md`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    version: u32,
+    cluster: String,
+    prefix: String,
+    dest_prefix: String,
+    /// All changes of the source up to here are copied; 0 while keys are compared.
+    revision: i64,
+    /// Random, and how many transactions it has made.
+    run: u32,
+    writes: u64,
+}
+
+impl Checkpoint {
+    pub(super) fn new(cluster: u64, prefix: &[u8], renamed: &[u8]) -> Self {
+        let [prefix, dest_prefix] = [prefix, renamed].map(|bytes| bytes.escape_ascii().to_string());
+        Self {
+            version: 1,
+            cluster: format!("{cluster:x}"),
+            prefix,
+            dest_prefix,
+            revision: 0,
+            run: rand::random(),
+            writes: 0,
+        }
+    }
+
+    /// As far as a stored one came, if that is of the same source, which is at `now`.
+    pub(super) fn resumed(&self, stored: &[u8], now: i64) -> Option<Self> {
+        let found = Self { run: self.run, writes: self.writes, ..serde_json::from_slice(stored).ok()? };
+        (found == Self { revision: found.revision.clamp(0, now), ..self.clone() }).then_some(found)
+    }
+
+    fn value(&self) -> Bytes {
+        serde_json::to_vec(self).expect("texts and numbers become JSON").into()
+    }
+}
+
+pub(super) struct Destination {
+    pub(super) client: Client,
+    /// Changes of one transaction.
+    most: usize,
+    checkpoint: Option<(Bytes, Checkpoint)>,
+    pub(super) copied: u64,
+}
+
+fn weight((key, change): (&Bytes, &Option<(Bytes, i64)>)) -> usize {
+    key.len() + change.as_ref().map_or(0, |(value, _)| value.len())
+}
+
+fn operation((key, change): (Bytes, Option<(Bytes, i64)>)) -> RequestOp {
+    let request = match change {
+        Some((value, lease)) => Request::RequestPut(PutRequest { key, value, lease, ..Default::default() }),
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+    };
+    RequestOp { request: Some(request) }
+}
+
+impl Destination {
+    pub(super) fn new(client: Client, most: usize) -> Self {
+        Self { client, most, checkpoint: None, copied: 0 }
+    }
+
+    /// Returns the value that it has now.
+    pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
+        let value = checkpoint.value();
+        self.client.put(key.clone(), value.clone()).await?;
+        (self.checkpoint, self.most) = (Some((key, checkpoint)), self.most.saturating_sub(1));
+        Ok(value)
+    }
+
+    pub(super) async fn release(&mut self) -> Result<(), Error> {
+        let Some((key, _)) = self.checkpoint.take() else { return Ok(()) };
+        self.client.delete(&Keys::one(key)).await.map(drop)
+    }
+
+    pub(super) fn is_claimed(&self) -> bool {
+        self.checkpoint.is_some()
+    }
+
+    /// See [`Checkpoint::revision`].
+    pub(super) fn revision(&self) -> i64 {
+        self.checkpoint.as_ref().map_or(0, |(_, checkpoint)| checkpoint.revision)
+    }
+
+    /// Whether one transaction takes both.
+    pub(super) fn takes(&self, some: &Changes, more: &Changes) -> bool {
+        some.len() + more.len() <= self.most && some.iter().chain(more).map(weight).sum::<usize>() <= MOST_BYTES
+    }
+
+    /// In as few transactions as may be; with the last one the checkpoint is at `revision`.
+    pub(super) async fn write(&mut self, mut changes: Changes, revision: i64) -> Result<(), Error> {
+        changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(own, _)| key != own));
+        while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {
+            let (mut success, mut size) = (Vec::new(), 0);
+            while let Some(next) = changes.first_key_value().map(weight)
+                && (success.is_empty() || (success.len() < self.most && size + next <= MOST_BYTES))
+            {
+                size += next;
+                success.extend(changes.pop_first().map(operation));
+            }
+            let count = success.len() as u64;
+            self.commit(success, if changes.is_empty() { revision } else { self.revision() }).await?;
+            self.copied += count;
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self, success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
+        let mut attempts = 1..ATTEMPTS;
+        loop {
+            match self.attempt(success.clone(), revision).await {
+                Err(Error::Unknown(why)) if attempts.next().is_some() => {
+                    eprintln!("Warning: written again, because nobody knows whether it was done: {why}");
+                }
+                done => return done,
+            }
+        }
+    }
+
+    async fn attempt(&mut self, mut success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
+        let Some((key, stands)) = &mut self.checkpoint else {
+            return self.client.txn(TxnRequest { success, ..Default::default() }).await.map(drop);
+        };
+        let next = Checkpoint { revision, writes: stands.writes + 1, ..stands.clone() };
+        success.push(operation((key.clone(), Some((next.value(), 0)))));
+        let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(stands.value())));
+        let compare = vec![Compare { key: key.clone(), target, target_union, ..Default::default() }];
+        if self.client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?.succeeded {
+            *stands = next;
+            return Ok(());
+        }
+        let found =
+            self.client.get(key.clone()).await?.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok());
+        *stands = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
+        Err(Error::Unknown("an earlier attempt was done after all".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_counts_only_for_its_source() {
+        let golden =
+            r#"{"version":1,"cluster":"c1","prefix":"a\\xff","dest_prefix":"b","revision":7,"run":5,"writes":0}"#;
+        let fresh = Checkpoint { run: 5, ..Checkpoint::new(0xc1, b"a\xff", b"b") };
+        assert_eq!(fresh.resumed(golden.as_bytes(), 7).map(|found| found.value()), Some(golden.into()));
+        for (is, other) in [("c1", "c2"), (":1", ":2"), (":7", ":8"), ("\"b\"", "\"\""), ("}", "")] {
+            assert_eq!(fresh.resumed(golden.replace(is, other).as_bytes(), 7), None, "{other}");
+        }
+    }
+}

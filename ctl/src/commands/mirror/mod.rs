@@ -1,0 +1,154 @@
+//! `mirror` and etcdctl's `make-mirror`: the keys of one cluster in another, and each change of them.
+//!
+//! `mirror` keeps a checkpoint at the destination and owns the keys below its prefix there, so it goes on after any break, and
+//! deletes what the source has not. `make-mirror` has neither.
+
+mod copy;
+mod destination;
+
+use std::{convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use conclave_client::Error;
+
+use super::{Session, bytes, session::Stop};
+use crate::{
+    cli::{self, Globals},
+    client::{Client, Config, Fault},
+    failure::{Failure, code},
+    print::{emit, quote},
+};
+use copy::{Leases, Mirror};
+use destination::{Checkpoint, Destination};
+
+/// Attempts in a row that copy nothing, and the pause between them: some ten minutes with their time-outs.
+const ATTEMPTS: u32 = 100;
+const PAUSE: Duration = Duration::from_secs(1);
+
+async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(Mirror, Leases), Failure> {
+    let [destination] = &ends.args[..] else {
+        return Err(Failure::bad_args(format!("{command} takes one destination argument")));
+    };
+    let here = Session::new(globals)?.config;
+    let source = here.options().connect().await.map_err(Fault::from)?;
+    let there = Config::new(&Globals {
+        endpoints: destination.split(',').map(str::to_owned).collect(),
+        user: ends.dest_user,
+        password: ends.dest_password,
+        cert: ends.dest_cert,
+        key: ends.dest_key,
+        cacert: ends.dest_cacert,
+        insecure_transport: ends.dest_insecure_transport,
+        auth_jwt_token: String::new(),
+        secret: None,
+        ..globals.clone()
+    })?;
+    let most = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
+    let destination = Destination::new(there.options().connect().await.map_err(Fault::from)?, most);
+    let prefix = bytes(ends.prefix);
+    let renamed = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
+        (true, _) => Bytes::new(),
+        (false, other) if other.is_empty() => prefix.clone(),
+        (false, other) => other,
+    };
+    Ok((Mirror { source, destination, prefix, renamed }, Leases { here: Client::new(here), there: Client::new(there) }))
+}
+
+pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
+    let (mut mirror, _) = connect(globals, "make-mirror", args.ends).await?;
+    let mut stop = Stop::new()?;
+    let work = async {
+        let from = if args.rev > 0 { args.rev } else { mirror.copy(None).await? + 1 };
+        mirror.follow(from, |copied, _| copied.to_string()).await
+    };
+    tokio::select! {
+        Err(error) = work => Err(failure(error)),
+        () = stop.asked() => Ok(()),
+    }
+}
+
+pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Failure> {
+    let (mut mirror, mut leases) = connect(globals, "mirror", args.ends).await?;
+    let key = args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.renamed[..]].concat().into(), bytes);
+    take_over(&mut mirror, key, args.overwrite).await?;
+    if args.finish {
+        let revision = mirror.copy(Some(&mut leases)).await.map_err(failure)?;
+        mirror.destination.release().await.map_err(failure)?;
+        return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
+    }
+    let mut stop = Stop::new()?;
+    tokio::select! {
+        Err(error) = keep_up(&mut mirror) => Err(failure(error)),
+        () = stop.asked() => Ok(()),
+    }
+}
+
+/// Makes the checkpoint this run's, if what is at the destination is a copy of this source, or nothing.
+async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
+    let (here, has_keys) = mirror.look().await.map_err(failure)?;
+    let fresh = Checkpoint::new(here.cluster_id, &mirror.prefix, &mirror.renamed);
+    let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
+    let known = found.as_ref().and_then(|found| fresh.resumed(&found.value, here.revision));
+    if known.is_none() && (has_keys || found.is_some()) && !overwrite {
+        let prefix = quote(&mirror.renamed);
+        return Err(Failure::new(
+            code::ERROR,
+            format!("what the destination has below {prefix} is no mirror of this source"),
+        )
+        .hint(
+            "--overwrite makes it one, and deletes there what the source has not; --dest-prefix names another place.",
+        ));
+    }
+    let claimed = mirror.destination.claim(key.clone(), known.unwrap_or(fresh)).await.map_err(failure)?;
+    // Ids do not tell: clusters that were started with the same flags have the same.
+    let overlap = mirror.prefix.starts_with(&mirror.renamed) || mirror.renamed.starts_with(&mirror.prefix);
+    if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
+        mirror.destination.release().await.map_err(failure)?;
+        return Err(Failure::bad_args(
+            "source and destination are one cluster, and the mirror would copy its own copies",
+        ));
+    }
+    Ok(())
+}
+
+async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Error> {
+    let (mut failed, mut is_lost) = (0, false);
+    loop {
+        let before = mirror.destination.copied;
+        let Err(error) = async {
+            if is_lost || mirror.destination.revision() == 0 {
+                mirror.copy(None).await?;
+                is_lost = false;
+            }
+            let revision = mirror.destination.revision();
+            let _ = emit(format!("following from revision {revision}\n").as_bytes());
+            mirror
+                .follow(revision + 1, |copied, revision| format!("at revision {revision}, {copied} changes copied"))
+                .await
+        }
+        .await;
+        failed = if mirror.destination.copied > before { 1 } else { failed + 1 };
+        match error {
+            _ if failed == ATTEMPTS => return Err(error),
+            Error::Compacted => {
+                eprintln!("Warning: the source has forgotten changes that were not copied; all keys are compared");
+                is_lost = true;
+            }
+            Error::Unreachable { .. } | Error::Deadline | Error::Unknown(_) => {
+                eprintln!("Warning: trying again: {error}")
+            }
+            _ => return Err(error),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn failure(error: Error) -> Failure {
+    match error {
+        Error::Conflict => Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed"),
+        Error::Compacted => Failure::new(code::ERROR, error.to_string()).hint(
+            "Changes were forgotten before they could be copied: start again without --rev, which copies everything.",
+        ),
+        other => Fault::from(other).into(),
+    }
+}

@@ -1,0 +1,58 @@
+//! No connection takes all the room that there is for writes.
+//!
+//! Each may hold a multiple of what is still free (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
+//! switches", 1998). One alone gets four fifths; several that flood come to equal shares; and whoever holds little is let in.
+
+use std::{cell::Cell, rc::Rc};
+
+use crate::{error::Error, node::Load};
+
+const TIMES_FREE: usize = 4;
+
+/// The writes that one connection has under way. Clones are the same.
+#[derive(Clone, Debug, Default)]
+pub struct Appetite(Rc<Cell<Load>>);
+
+/// One of them, until it is dropped.
+pub(super) struct Portion {
+    of: Appetite,
+    bytes: usize,
+}
+
+impl Appetite {
+    /// `RequestTooManyRequests` for who has its share.
+    pub(super) fn take(&self, bytes: usize, free: Load) -> Result<Portion, Error> {
+        let held = self.0.get();
+        if held.writes / TIMES_FREE >= free.writes || held.bytes / TIMES_FREE >= free.bytes {
+            return Err(Error::RequestTooManyRequests);
+        }
+        self.0.set(Load { writes: held.writes + 1, bytes: held.bytes + bytes });
+        Ok(Portion { of: self.clone(), bytes })
+    }
+}
+
+impl Drop for Portion {
+    fn drop(&mut self) {
+        self.of.0.update(|held| Load { writes: held.writes - 1, bytes: held.bytes - self.bytes });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floods_leave_room() {
+        for (floods, bytes, each) in [(1, 1, 80), (6, 1, 16), (1, 100, 8)] {
+            let (all, mut held) = (Vec::from_iter((0..floods).map(|_| Appetite::default())), Vec::new());
+            let free = |held: usize| Load { writes: 100 - held, bytes: 1_000 - held * bytes };
+            for one in all.iter().cycle().take(1_000) {
+                held.extend(one.take(bytes, free(held.len())));
+            }
+            assert!(all.iter().all(|one| one.0.get().writes == each), "{all:?}");
+            assert!(Appetite::default().take(bytes, free(held.len())).is_ok());
+            held.clear();
+            assert_eq!(all[0].0.get(), Load::default());
+        }
+    }
+}

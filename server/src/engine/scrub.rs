@@ -1,0 +1,93 @@
+//! Reads every block of the store from the disk, beside the member that uses it.
+//!
+//! The store is opened once more for that, for reading alone and past both caches: what the member's own reads would be given
+//! is what the disk held when they first asked. So the list of files is tried too, as the next start would.
+
+use std::path::{Path, PathBuf};
+
+use rocksdb::{BlockBasedOptions, DB, ErrorKind, Options, ReadOptions};
+use rustix::fs::{Mode, OFlags};
+
+use super::{Family, OpenError, manifest, stores};
+
+/// Of one opening, which keeps files on the disk that the member has given up meanwhile.
+const STEP_BYTES: usize = 256 << 20;
+/// Read from the disk at a time, and between two rests.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// How far one reading has come.
+#[derive(Clone, Debug)]
+pub struct Scrub {
+    path: PathBuf,
+    family: usize,
+    from: Vec<u8>,
+}
+
+impl Scrub {
+    pub(super) fn of(path: &Path) -> Self {
+        Self { path: path.to_owned(), family: 0, from: Vec::new() }
+    }
+
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.family == Family::ALL.len()
+    }
+
+    /// Reads on. `rest` is called often, and says whether to go on.
+    ///
+    /// # Errors
+    /// What looks like damage; a file that the member has just given up looks so too. The next step tries the same again.
+    pub fn step(&mut self, rest: &mut dyn FnMut() -> bool) -> Result<(), String> {
+        let trouble = match stores::current_place(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
+            Err(OpenError::Corrupt(damage)) => return Err(damage),
+            Err(other) => other.to_string(),
+            Ok(path) => match self.read(&path, rest) {
+                Ok(()) => return Ok(()),
+                Err(error) if is_damage(&error) => return Err(error.to_string()),
+                Err(other) => other.to_string(),
+            },
+        };
+        // Too many open files, say: no reason to give a state up.
+        tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "a scrub leaves a table out");
+        (self.family, self.from) = (self.family + 1, Vec::new());
+        Ok(())
+    }
+
+    fn read(&mut self, path: &Path, rest: &mut dyn FnMut() -> bool) -> Result<(), rocksdb::Error> {
+        let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
+        table.disable_cache();
+        options.set_block_based_table_factory(&table);
+        options.set_max_open_files(32);
+        options.set_max_file_opening_threads(1);
+        // Not every file system can.
+        options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
+        let families = Family::ALL.map(|family| (family.name(), options.clone()));
+        let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
+        let (mut read, mut rested) = (0, 0);
+        while let Some(family) = Family::ALL.get(self.family) {
+            let mut how = ReadOptions::default();
+            how.set_readahead_size(PIECE_BYTES);
+            let mut cursor = db.raw_iterator_cf_opt(db.cf_handle(family.name()).expect("it was just opened"), how);
+            cursor.seek(&self.from);
+            while let Some((key, value)) = cursor.item() {
+                if read >= rested + PIECE_BYTES {
+                    (self.from, rested) = (key.to_vec(), read);
+                    if read >= STEP_BYTES || !rest() {
+                        return Ok(());
+                    }
+                }
+                read += key.len() + value.len();
+                cursor.next();
+            }
+            cursor.status()?;
+            (self.family, self.from) = (self.family + 1, Vec::new());
+        }
+        Ok(())
+    }
+}
+
+/// When it opens a store RocksDB calls every table that it cannot read a corruption, whatever the kernel said.
+fn is_damage(error: &rocksdb::Error) -> bool {
+    let says = |words| error.as_ref().contains(words);
+    says("No such file") || says("Input/output error") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
+}

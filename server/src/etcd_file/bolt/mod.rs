@@ -1,0 +1,38 @@
+//! bbolt's file, version 2: named buckets of sorted keys, each a B+tree of pages. Numbers are little-endian.
+//!
+//! ```text
+//! page      u64 its number, u16 kind, u16 elements, u32 pages that it runs on into; elements; their keys and values
+//! branch    element: u32 from it to its key, u32 length of the key, u64 page of the child
+//! leaf      element: u32 flags, u32 from it to its key, u32 length of the key, u32 length of the value
+//! bucket    a value in the root's tree: u64 page of its root, u64 sequence; if that page is 0, a leaf follows
+//! meta      pages 0 and 1: u32 magic, version, page size, flags; a bucket; u64 free list, pages, transaction, FNV-1a
+//! ```
+
+mod reader;
+mod writer;
+
+pub(super) use reader::Reader;
+pub(super) use writer::{Size, Writer};
+
+const MAGIC: u32 = 0xED0C_DAED;
+const VERSION: u32 = 2;
+/// Bytes of the head of a page, of an element, and of a bucket.
+const HEAD: usize = 16;
+/// Bytes of a meta page's content in front of its checksum.
+const META_BYTES: usize = 56;
+
+const BRANCH: u16 = 1;
+const LEAF: u16 = 2;
+const META: u16 = 4;
+/// The flag of an element whose value is a bucket.
+const BUCKET: u32 = 1;
+
+/// Whether a file that begins with these bytes, twenty at least, says that it is bbolt's.
+#[must_use]
+pub fn is_bolt(first: &[u8]) -> bool {
+    first.get(HEAD..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))
+}
+
+fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}

@@ -1,0 +1,152 @@
+//! Walks buckets in the order of their keys, with one page of each level in memory.
+
+use std::{
+    collections::BTreeMap,
+    io::{Read, Seek, SeekFrom},
+};
+
+use bytes::{Buf, Bytes};
+
+use super::{BRANCH, HEAD, LEAF, META_BYTES, VERSION, fnv1a, is_bolt};
+use crate::etcd_file::Unfit;
+
+/// A branch has two children at least, and no file has 2^40 pages.
+const MAX_DEPTH: usize = 40;
+/// bbolt splits what has more than four elements, and no member takes a value above 32 MiB.
+const MAX_NODE_BYTES: u64 = 256 << 20;
+/// etcd has ten.
+const MAX_BUCKETS: usize = 1_000;
+
+type Each<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), Unfit> + 'e;
+
+pub(in crate::etcd_file) struct Reader<R> {
+    pub(in crate::etcd_file) source: R,
+    meta: Meta,
+    buckets: BTreeMap<Bytes, Bytes>,
+    /// Pages that this walk may still read: trees that share pages could make it endless.
+    budget: u64,
+}
+
+struct Meta {
+    page_bytes: u64,
+    root: Bytes,
+    pages: u64,
+    transaction: u64,
+}
+
+fn damaged(what: impl Into<String>) -> Unfit {
+    Unfit::Damaged(what.into())
+}
+
+fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Bytes, Unfit> {
+    let mut bytes = vec![0; usize::try_from(length).expect("no more than a node")];
+    source.seek(SeekFrom::Start(at))?;
+    match source.read_exact(&mut bytes) {
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("it ends too early")),
+        read => Ok(read.map(|()| bytes.into())?),
+    }
+}
+
+impl Meta {
+    fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, Unfit> {
+        let page = bytes_at(source, at, (HEAD + META_BYTES + 8) as u64)?;
+        if at == 0 && !is_bolt(&page) {
+            return Err(Unfit::Foreign);
+        }
+        let mut rest = page.slice(HEAD..);
+        let [_, version, page_bytes, _] = [(); 4].map(|()| rest.get_u32_le());
+        let root = rest.split_to(HEAD);
+        let [_, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
+        // bbolt would go on with the other one, which is a step back in time that nobody is told of.
+        if checksum != fnv1a(&page[HEAD..HEAD + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
+            return Err(damaged("a meta page does not fit its checksum"));
+        }
+        if version != VERSION {
+            return Err(Unfit::Newer(format!("version {version} of bbolt's format")));
+        }
+        Ok(Self { page_bytes: page_bytes.into(), root, pages, transaction })
+    }
+}
+
+impl<R: Read + Seek> Reader<R> {
+    pub(in crate::etcd_file) fn open(mut source: R) -> Result<Self, Unfit> {
+        let first = Meta::read(&mut source, 0)?;
+        let second = Meta::read(&mut source, first.page_bytes)?;
+        let meta = if second.transaction > first.transaction { second } else { first };
+        if meta.pages > source.seek(SeekFrom::End(0))? / meta.page_bytes {
+            return Err(damaged("it ends too early"));
+        }
+        let (root, mut buckets) = (meta.root.clone(), BTreeMap::new());
+        let mut reader = Self { source, meta, buckets: BTreeMap::new(), budget: 0 };
+        reader.tree(root, &mut |name, bucket| {
+            buckets.insert(name, bucket);
+            if buckets.len() > MAX_BUCKETS { Err(Unfit::Foreign) } else { Ok(()) }
+        })?;
+        Ok(Self { buckets, ..reader })
+    }
+
+    /// Of all its pages.
+    pub(in crate::etcd_file) fn bytes(&self) -> u64 {
+        self.meta.pages * self.meta.page_bytes
+    }
+
+    /// Their names, in order.
+    pub(in crate::etcd_file) fn buckets(&self) -> Vec<Bytes> {
+        self.buckets.keys().cloned().collect()
+    }
+
+    /// A bucket that is not there is empty.
+    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], each: &mut Each<'_>) -> Result<(), Unfit> {
+        self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.tree(bucket, each))
+    }
+
+    fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), Unfit> {
+        self.budget = self.meta.pages;
+        let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is cut"))?.get_u64_le() {
+            0 => bucket.slice(HEAD..),
+            number => self.page(number)?,
+        };
+        let mut last = None;
+        self.node(&root, 0, &mut |key, value| match last.replace(key.clone()) {
+            Some(last) if last >= key => Err(damaged("keys are out of order")),
+            _ => each(key, value),
+        })
+    }
+
+    /// With those that it runs on into.
+    fn page(&mut self, number: u64) -> Result<Bytes, Unfit> {
+        let wrong = || damaged(format!("page {number} is not where it should be"));
+        let Meta { page_bytes, pages, .. } = self.meta;
+        let left = pages.checked_sub(number).ok_or_else(wrong)?;
+        let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
+        let spans = u64::from((&page[12..]).get_u32_le()) + 1;
+        if (&page[..]).get_u64_le() != number || spans > left.min(self.budget).min(MAX_NODE_BYTES / page_bytes) {
+            return Err(wrong());
+        }
+        self.budget -= spans;
+        if spans == 1 { Ok(page) } else { bytes_at(&mut self.source, number * page_bytes, spans * page_bytes) }
+    }
+
+    fn node(&mut self, page: &Bytes, depth: usize, each: &mut Each<'_>) -> Result<(), Unfit> {
+        let part = |at: usize, length: usize| {
+            let end = at.checked_add(length).filter(|end| *end <= page.len());
+            end.map(|end| page.slice(at..end)).ok_or_else(|| damaged("an element lies outside its page"))
+        };
+        let mut head = part(8, 4)?;
+        let (kind, count) = (head.get_u16_le(), usize::from(head.get_u16_le()));
+        if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
+            return Err(damaged("a tree has a page that is none of a tree"));
+        }
+        for at in (1..=count).map(|place| place * HEAD) {
+            let mut element = part(at, HEAD)?;
+            if kind == BRANCH {
+                let child = self.page((&element[8..]).get_u64_le())?;
+                self.node(&child, depth + 1, each)?;
+            } else {
+                let [_, to, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
+                each(part(at + to, key)?, part(at + to + key, value)?)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,186 @@
+//! Writes a file from its first byte to its last: trees from their leaves up, each node when it is full.
+//!
+//! The first page has to say where the root is and how many pages there are, before any is made. So the file gets as many as
+//! its content can need in any order ([`Size`]), and the root is the last of them. What is left over stays empty; a file without
+//! a free list, as etcd's are, has all pages free that no tree reaches.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+};
+
+use bytes::BufMut;
+
+use super::{BRANCH, BUCKET, HEAD, LEAF, MAGIC, META, VERSION, fnv1a};
+
+const PAGE: usize = 4096;
+/// A leaf is written once it is so large. Less than a page is lost with each, so [`Size`] is at most a sixteenth too much.
+const LEAF_BYTES: usize = 16 * PAGE;
+/// Children of a branch; with revisions for keys they fit one page. The last branch of a level has up to twice as many, so that
+/// none has only one, which bbolt does not bear.
+const CHILDREN: usize = 100;
+const NO_FREE_LIST: u64 = u64::MAX;
+
+/// What a bucket is to hold.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::etcd_file) struct Size {
+    bytes: usize,
+    longest_key: usize,
+}
+
+impl Size {
+    pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.bytes += HEAD + key.len() + value.len();
+        self.longest_key = self.longest_key.max(key.len());
+    }
+
+    /// Bytes of a file with these buckets.
+    pub(in crate::etcd_file) fn of_file(buckets: &[Self]) -> u64 {
+        let pages = |size: &Self| {
+            let leaves = size.bytes / LEAF_BYTES + 1;
+            let nodes = leaves + leaves / (CHILDREN - 1) + 1;
+            // Each has a head, is an element of its parent, and wastes less than a page.
+            (size.bytes + nodes * (2 * HEAD + size.longest_key)) / PAGE + nodes
+        };
+        // Two meta pages, and the root.
+        ((buckets.iter().map(pages).sum::<usize>() + 3) * PAGE) as u64
+    }
+}
+
+struct Element {
+    key: Vec<u8>,
+    holds: Holds,
+}
+
+enum Holds {
+    Value(Vec<u8>),
+    Child(u64),
+    Bucket(u64),
+}
+
+pub(in crate::etcd_file) struct Writer<W> {
+    out: W,
+    next: u64,
+    root: u64,
+    /// Of the bucket that is being written: the leaf that fills, and the branches above it.
+    leaf: Vec<Element>,
+    leaf_bytes: usize,
+    branches: Vec<Vec<Element>>,
+    buckets: BTreeMap<&'static [u8], u64>,
+}
+
+impl<W: Write> Writer<W> {
+    /// `bytes`: by [`Size::of_file`].
+    pub(in crate::etcd_file) fn begin(out: W, bytes: u64) -> io::Result<Self> {
+        let root = bytes / PAGE as u64 - 1;
+        let mut writer = Self {
+            out,
+            next: 0,
+            root,
+            leaf: Vec::new(),
+            leaf_bytes: 0,
+            branches: Vec::new(),
+            buckets: BTreeMap::new(),
+        };
+        for transaction in [2, 1] {
+            let mut meta = Vec::new();
+            [MAGIC, VERSION, PAGE as u32, 0].into_iter().for_each(|number| meta.put_u32_le(number));
+            [root, 0, NO_FREE_LIST, root + 1, transaction].into_iter().for_each(|number| meta.put_u64_le(number));
+            meta.put_u64_le(fnv1a(&meta));
+            writer.page(META, 0, &meta)?;
+        }
+        Ok(writer)
+    }
+
+    /// Keys rise within a bucket.
+    pub(in crate::etcd_file) fn add(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
+        if self.leaf_bytes >= LEAF_BYTES {
+            self.close_leaf()?;
+        }
+        self.leaf_bytes += HEAD + key.len() + value.len();
+        self.leaf.push(Element { key, holds: Holds::Value(value) });
+        Ok(())
+    }
+
+    /// What was added since the last bucket is this one.
+    pub(in crate::etcd_file) fn close_bucket(&mut self, name: &'static [u8]) -> io::Result<()> {
+        self.close_leaf()?;
+        loop {
+            let lowest = self.branches.remove(0);
+            if let [Element { holds: Holds::Child(root), .. }] = lowest[..] {
+                self.buckets.insert(name, root);
+                return Ok(());
+            }
+            self.node_below(0, BRANCH, lowest)?;
+        }
+    }
+
+    /// # Panics
+    /// If more was added than was announced.
+    pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
+        while self.next < self.root {
+            self.page(0, 0, &[])?;
+        }
+        let bucket = |(name, root): (&&[u8], &u64)| Element { key: name.to_vec(), holds: Holds::Bucket(*root) };
+        self.node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
+        assert_eq!(self.next, self.root + 1, "the content fits the pages that were announced");
+        Ok(self.out)
+    }
+
+    fn close_leaf(&mut self) -> io::Result<()> {
+        self.leaf_bytes = 0;
+        let leaf = std::mem::take(&mut self.leaf);
+        self.node_below(0, LEAF, leaf)
+    }
+
+    /// Writes a node, and makes it a child of the branch that fills at a level.
+    fn node_below(&mut self, level: usize, kind: u16, elements: Vec<Element>) -> io::Result<()> {
+        let holds = Holds::Child(self.next);
+        self.node(kind, &elements)?;
+        if level == self.branches.len() {
+            self.branches.push(Vec::new());
+        }
+        let parent = &mut self.branches[level];
+        parent.push(Element { key: elements.into_iter().next().map_or_else(Vec::new, |first| first.key), holds });
+        if parent.len() < 2 * CHILDREN {
+            return Ok(());
+        }
+        let full = parent.drain(..CHILDREN).collect();
+        self.node_below(level + 1, BRANCH, full)
+    }
+
+    fn node(&mut self, kind: u16, elements: &[Element]) -> io::Result<()> {
+        let small = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
+        let mut body = vec![0; elements.len() * HEAD];
+        for (at, Element { key, holds }) in (0..).step_by(HEAD).zip(elements) {
+            let (to, length) = (small(body.len() - at), small(key.len()));
+            body.extend_from_slice(key);
+            let numbers = match holds {
+                Holds::Child(page) => [to, length, *page as u32, (page >> 32) as u32],
+                Holds::Value(value) => {
+                    body.extend_from_slice(value);
+                    [0, to, length, small(value.len())]
+                }
+                Holds::Bucket(root) => {
+                    body.extend_from_slice([*root, 0].map(u64::to_le_bytes).as_flattened());
+                    [BUCKET, to, length, small(HEAD)]
+                }
+            };
+            body[at..at + HEAD].copy_from_slice(numbers.map(u32::to_le_bytes).as_flattened());
+        }
+        self.page(kind, u16::try_from(elements.len()).expect("a leaf is closed long before"), &body)
+    }
+
+    fn page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
+        let spans = (HEAD + body.len()).div_ceil(PAGE);
+        let mut page = Vec::with_capacity(spans * PAGE);
+        page.put_u64_le(self.next);
+        page.put_u16_le(kind);
+        page.put_u16_le(count);
+        page.put_u32_le(u32::try_from(spans - 1).expect("a node is far smaller than 4 GiB"));
+        page.extend_from_slice(body);
+        page.resize(spans * PAGE, 0);
+        self.next += spans as u64;
+        self.out.write_all(&page)
+    }
+}

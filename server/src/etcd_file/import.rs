@@ -1,0 +1,313 @@
+//! Moving in: etcd's file is judged, and then fills an empty store.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Read, Seek, SeekFrom},
+};
+
+use bytes::Bytes;
+use conclave_proto::{
+    authpb::{self, Permission, permission::Type},
+    conclave::raft::v1::QuotaSet,
+    etcdserverpb::AlarmMember,
+    mvccpb::KeyValue,
+};
+use prost::Message as _;
+use sha2::{Digest, Sha256};
+
+use super::{
+    Unfit,
+    bolt::Reader,
+    schema::{self, LARGEST, decode_number, decode_place},
+};
+use crate::{
+    alarm::{self, Alarm},
+    auth,
+    engine::{Batch, Engine, Key, MetaKey},
+    lease,
+    members::Member,
+    mvcc::{Adoption, Change, Kind},
+    quotas,
+    state::Point,
+    types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
+};
+
+/// The last etcd whose schema is known.
+const NEWEST: (u32, u32) = (3, 7);
+const DIGEST_BYTES: u64 = 32;
+/// What is in front of a digest is a multiple of this.
+const ALIGNMENT: u64 = 512;
+const BATCH_BYTES: usize = 2 << 20;
+
+/// Each behind those that it needs.
+const BUCKETS: [&[u8]; 6] = [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS];
+
+/// A file whose digest and head are sound.
+pub struct EtcdFile<R> {
+    bolt: Reader<R>,
+    /// Without its revision, which only the keys tell.
+    point: Point,
+    auth: auth::Status,
+    version: String,
+    digest: String,
+}
+
+/// What is in a sound file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    pub point: Point,
+    /// SHA-256 of the database, in hexadecimal.
+    pub digest: String,
+    /// Hash, size and version as `etcdutl snapshot status` has them.
+    pub hash: u32,
+    pub bytes: u64,
+    pub version: String,
+    pub keys: u64,
+    pub leases: u64,
+    pub alarms: Vec<Alarm>,
+}
+
+enum Item {
+    Lease { id: LeaseId, ttl_ms: i64 },
+    Change(Box<Change>),
+    User(String, authpb::User),
+    Role(String, Vec<Permission>),
+    Alarm(Alarm),
+    Quota(QuotaSet),
+}
+
+fn unreadable(bucket: &[u8], key: &[u8]) -> Unfit {
+    let key = key[..key.len().min(64)].escape_ascii();
+    Unfit::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
+}
+
+/// Of what is in front of the digest, or of all if there is none and need be none.
+fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> {
+    let length = source.seek(SeekFrom::End(0))?;
+    let has_one = length % ALIGNMENT == DIGEST_BYTES;
+    if !has_one && !bare {
+        return Err(Unfit::NoDigest);
+    }
+    source.rewind()?;
+    let (mut found, mut said) = (Sha256::new(), Vec::new());
+    io::copy(&mut source.by_ref().take(if has_one { length - DIGEST_BYTES } else { length }), &mut found)?;
+    source.take(DIGEST_BYTES).read_to_end(&mut said)?;
+    let found = found.finalize();
+    if has_one && found[..] != said { Err(Unfit::Altered) } else { Ok(format!("{found:x}")) }
+}
+
+impl<R: Read + Seek> EtcdFile<R> {
+    /// Reads all of it for its digest. `bare`: it may lack one; bbolt has no other checksums over what it holds.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn open(source: R, bare: bool) -> Result<Self, Unfit> {
+        let mut bolt = Reader::open(source)?;
+        let digest = digest(&mut bolt.source, bare)?;
+        if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
+            return Err(Unfit::Foreign);
+        }
+        let (revision, compacted) = (Revision::FIRST, Revision::NEVER);
+        let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
+        let (mut auth, mut version) = (auth::Status::FIRST, String::new());
+        for bucket in [schema::META, schema::AUTH] {
+            bolt.walk(bucket, &mut |key, value| {
+                let number =
+                    || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
+                match &key[..] {
+                    schema::INDEX => point.index = LogIndex(number()?),
+                    schema::TERM => point.term = Term(number()?),
+                    // For clients a compaction holds from when it is begun.
+                    schema::COMPACTED | schema::COMPACTING => {
+                        let (revision, ..) = decode_place(&value).ok_or_else(|| unreadable(bucket, &key))?;
+                        point.compacted = point.compacted.max(revision);
+                    }
+                    schema::STORAGE_VERSION => version = known_version(&value)?,
+                    schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
+                    schema::AUTH_REVISION => auth.revision = number()?,
+                    _ => {}
+                }
+                Ok(())
+            })?;
+        }
+        Ok(Self { bolt, point, auth, version, digest })
+    }
+
+    /// The cluster that the file is of.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn members(&mut self) -> Result<Vec<Member>, Unfit> {
+        let mut all = Vec::new();
+        self.bolt.walk(schema::MEMBERS, &mut |key, value| {
+            let schema::Member { id, name, peer_urls, client_urls, learner } =
+                serde_json::from_slice(&value).map_err(|_| unreadable(schema::MEMBERS, &key))?;
+            all.push(Member { name, client_urls, learner, ..Member::founder(MemberId(id), peer_urls) });
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// Judges every record. Holds some thirty bytes for each key that lives; `progress` is told how many bytes were read.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, Unfit> {
+        let (mut living, mut leases, mut alarms) = (BTreeSet::<[u8; 16]>::new(), 0, Vec::new());
+        let compacted = self.point.compacted;
+        let revision = self.items(progress, &mut |item| {
+            match item {
+                Item::Lease { .. } => leases += 1,
+                Item::Alarm(alarm) => alarms.push(alarm),
+                Item::Change(change) => {
+                    let name = *Sha256::digest(&change.kv.key).first_chunk().expect("a digest has 32 bytes");
+                    let revision = change.kv.mod_revision;
+                    if change.kind == Kind::Put {
+                        living.insert(name);
+                    } else if !living.remove(&name) && revision > compacted.0 {
+                        return Err(Unfit::Damaged(format!("revision {revision} deletes a key that is not there")));
+                    }
+                }
+                Item::User(..) | Item::Role(..) | Item::Quota(_) => {}
+            }
+            Ok(())
+        })?;
+        let (point, keys) = (Point { revision, ..self.point.clone() }, living.len() as u64);
+        let (digest, version) = (self.digest.clone(), self.version.clone());
+        Ok(Contents { point, digest, hash: self.hash()?, bytes: self.bolt.bytes(), version, keys, leases, alarms })
+    }
+
+    fn hash(&mut self) -> Result<u32, Unfit> {
+        let mut hash = 0;
+        for bucket in self.bolt.buckets() {
+            hash = crc32c::crc32c_append(hash, &bucket);
+            self.bolt.walk(&bucket, &mut |key, value| {
+                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &value);
+                Ok(())
+            })?;
+        }
+        Ok(hash)
+    }
+
+    /// Fills an empty store with a file that was checked. It has no members yet (`State::refound`), and is not flushed.
+    ///
+    /// # Errors
+    /// If the file is not as it was; the store is of no use then.
+    pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), Unfit> {
+        let (mut batch, mut keys) = (Batch::new(engine.view()), Adoption::new(self.point.compacted));
+        let (index, since) = (self.point.index, self.auth.revision);
+        let revision = self.items(progress, &mut |item| {
+            match item {
+                Item::Lease { id, ttl_ms } => lease::grant(&mut batch, id, lease::Grant { ttl_ms, index }),
+                Item::Change(change) => adopt(&mut batch, &mut keys, &change),
+                Item::User(name, authpb::User { password: password_hash, roles, options, .. }) => {
+                    let no_password = options.is_some_and(|options| options.no_password);
+                    auth::put_user(&mut batch, &name, &auth::User { no_password, since, password_hash, roles });
+                }
+                Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
+                Item::Quota(quota) => set_quota(&mut batch, quota)?,
+                // They speak of members that are no more.
+                Item::Alarm(_) => {}
+            }
+            if batch.bytes() >= BATCH_BYTES {
+                engine.write(std::mem::replace(&mut batch, Batch::new(engine.view())));
+                batch = Batch::new(engine.view());
+            }
+            Ok(())
+        })?;
+        auth::put_status(&mut batch, self.auth);
+        batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
+        engine.write(batch);
+        if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(Unfit::Altered) }
+    }
+
+    /// Returns the revision that they end at.
+    fn items(
+        &mut self,
+        progress: &mut dyn FnMut(u64),
+        each: &mut dyn FnMut(Item) -> Result<(), Unfit>,
+    ) -> Result<Revision, Unfit> {
+        let compacted = self.point.compacted;
+        let (mut last, mut read) = ((compacted.max(Revision::FIRST), None), 0);
+        for bucket in BUCKETS {
+            self.bolt.walk(bucket, &mut |key, value| {
+                read += (key.len() + value.len()) as u64;
+                progress(read);
+                // What `etcdutl snapshot restore --bump-revision` leaves to hold the revision up.
+                if bucket == schema::KEY && value.is_empty() && decode_place(&key).is_some_and(|at| at.0 <= compacted) {
+                    return Ok(());
+                }
+                let item = decode(bucket, &key, value).ok_or_else(|| unreadable(bucket, &key))?;
+                if let Item::Change(change) = &item
+                    && change.kv.mod_revision > compacted.0
+                {
+                    let place = (Revision(change.kv.mod_revision), Some(change.sub));
+                    if place != (last.0.next(), Some(Sub(0))) && place != (last.0, last.1.map(Sub::next)) {
+                        return Err(Unfit::Damaged(format!("changes are missing behind revision {}", last.0)));
+                    }
+                    last = place;
+                }
+                each(item)
+            })?;
+        }
+        Ok(last.0)
+    }
+}
+
+fn known_version(value: &[u8]) -> Result<String, Unfit> {
+    let text = value[..value.len().min(64)].escape_ascii().to_string();
+    let mut numbers = text.split('.').map_while(|number| number.parse().ok());
+    let is_known = numbers.next().zip(numbers.next()).is_some_and(|version| version <= NEWEST);
+    if is_known { Ok(text) } else { Err(Unfit::Newer(format!("the schema of etcd {text}"))) }
+}
+
+fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
+    let name = || String::from_utf8(key.to_vec()).ok();
+    match bucket {
+        schema::KEY => {
+            let (revision, sub, kind) = decode_place(key)?;
+            let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty())?;
+            let is_version = kv.mod_revision == revision.0
+                && (1..=revision.0).contains(&kv.create_revision)
+                && (1..LARGEST).contains(&kv.version);
+            let change = Change { kind, sub, kv: KeyValue { mod_revision: revision.0, ..kv }, prev: None };
+            (kind == Kind::Delete || is_version).then(|| Item::Change(Box::new(change)))
+        }
+        schema::LEASE => {
+            let lease = schema::Lease::decode(value).ok().filter(|lease| lease.id != 0)?;
+            Some(Item::Lease { id: LeaseId(lease.id), ttl_ms: lease::clamp_ttl(lease.ttl.max(1), 0).ok()? })
+        }
+        schema::USERS => Some(Item::User(name()?, authpb::User::decode(value).ok()?)),
+        schema::ROLES => {
+            let mut permissions = authpb::Role::decode(value).ok()?.key_permission;
+            // etcd stores any number, and permits nothing by one that it does not name.
+            permissions.retain(|permission| Type::try_from(permission.perm_type).is_ok());
+            Some(Item::Role(name()?, permissions))
+        }
+        schema::ALARM => {
+            let AlarmMember { member_id, alarm } = AlarmMember::decode(key.clone()).ok()?;
+            Some(Item::Alarm(Alarm { kind: alarm::Kind(alarm), member: MemberId(member_id) }))
+        }
+        _ => QuotaSet::decode(value).ok().map(Item::Quota),
+    }
+}
+
+fn adopt(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
+    let (before, now) = (keys.add(batch, change), LeaseId(change.kv.lease));
+    if before != LeaseId::NONE {
+        lease::detach(batch, before, &change.kv.key);
+    }
+    // History names leases that have ended since.
+    if change.kind == Kind::Put && now != LeaseId::NONE && lease::get(batch, now).is_some() {
+        lease::attach(batch, now, &change.kv.key);
+    }
+}
+
+fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), Unfit> {
+    let limits = quotas::Limits { keys, bytes, writes };
+    quotas::set(batch, &prefix, limits).map_err(|error| Unfit::Damaged(error.to_string()))?;
+    while quotas::get(batch, &prefix).is_some_and(|quota| quota.counted_to.is_some()) {
+        quotas::count(batch, &prefix);
+    }
+    Ok(())
+}

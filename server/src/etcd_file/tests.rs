@@ -1,0 +1,129 @@
+//! Against ourselves. The real etcd reads and writes in the process test `calm::migration`.
+
+use std::io::Cursor;
+
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
+};
+
+use super::{
+    bolt::{Reader, Size, Writer},
+    *,
+};
+use crate::{
+    auth,
+    engine::Engine,
+    lease, mvcc, quotas,
+    state::{Committed, Point, State},
+    types::{LeaseId, LogIndex, Revision, Term},
+};
+
+type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
+
+fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
+    let mut sizes = vec![Size::default(); buckets.len()];
+    for (size, (_, records)) in sizes.iter_mut().zip(buckets) {
+        records.iter().for_each(|(key, value)| size.add(key, value));
+    }
+    let mut writer = Writer::begin(Vec::new(), Size::of_file(&sizes)).unwrap();
+    for (name, records) in buckets {
+        records.iter().for_each(|(key, value)| writer.add(key.clone(), value.clone()).unwrap());
+        writer.close_bucket(name).unwrap();
+    }
+    writer.finish().unwrap()
+}
+
+/// With leaves that waste the most, and so many that branches are written early.
+#[test]
+fn trees_fit_what_was_announced() {
+    for (count, key, value) in
+        [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601)]
+    {
+        let records: Vec<_> = (0..count).map(|n: u32| (n.to_be_bytes().repeat(key / 4), vec![7; value])).collect();
+        let mut reader = Reader::open(Cursor::new(bolt(&[(b"b", records.clone())]))).unwrap();
+        let mut left = records.into_iter();
+        let same = &mut |key: bytes::Bytes, value: bytes::Bytes| {
+            assert!(left.next() == Some((key.into(), value.into())));
+            Ok(())
+        };
+        reader.walk(b"b", same).unwrap();
+        assert_eq!(left.len(), 0);
+    }
+}
+
+fn lived() -> (Engine, Vec<u8>) {
+    let put = |key: &'static str, lease| Kind::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() });
+    let commands = [
+        Kind::QuotaSet(entry::QuotaSet { keys: 9, ..Default::default() }),
+        Kind::QuotaCount(entry::QuotaCount::default()),
+        Kind::LeaseGrant(entry::LeaseGrant { id: -7, ttl_ms: 1_001 }),
+        Kind::UserAdd(entry::UserAdd { name: "u".into(), password_hash: "hash".into(), no_password: false }),
+        put("c", -7),
+        put("b", -7),
+        put("a", 0),
+        Kind::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() }),
+        put("b", 0),
+        Kind::Compact(entry::Compact { revision: 5, automatic: false }),
+    ];
+    let entries = (1..).zip(commands).map(|(index, kind)| {
+        let entry = entry::Entry { header: None, command: Some(entry::Command { kind: Some(kind) }) };
+        Committed { index: LogIndex(index), term: Term(1), entry: Some(entry), membership: false }
+    });
+    let (engine, mut file) = (Engine::memory(), Vec::new());
+    assert!(State::open(engine.clone()).apply(entries.collect()).unwrap().iter().all(|one| one.reply.is_ok()));
+    Export::measure(engine.view(), Point::of_view(&engine.view()).unwrap()).write(&mut file).unwrap();
+    (engine, file)
+}
+
+fn import(file: &[u8], bare: bool) -> Result<Engine, Unfit> {
+    let (mut file, engine) = (EtcdFile::open(Cursor::new(file), bare)?, Engine::memory());
+    file.check(&mut |_| {})?;
+    file.load(&engine, &mut |_| {}).map(|()| engine)
+}
+
+#[test]
+fn what_goes_out_comes_in() {
+    let (before, file) = lived();
+    let after = import(&file, false).unwrap();
+    assert_eq!(lease::get(&after.view(), LeaseId(-7)).unwrap().ttl_ms, 2_000);
+    let [before, after] = [before, after].map(|engine| {
+        let (view, at) = (engine.view(), State::open(engine).read_view().position);
+        let history =
+            (mvcc::hash_kv(&view, at, Revision(0)), mvcc::feed(&view, at, at.compacted, 999).unwrap().changes);
+        (at, history, quotas::all(&view), lease::keys(&view, LeaseId(-7)), auth::user(&view, "u"), auth::status(&view))
+    });
+    assert_eq!(before, after);
+}
+
+/// With its digest every damage is seen. Without, one in a value cannot be.
+#[test]
+fn damage_never_panics() {
+    let (_, mut file) = lived();
+    for at in (0..file.len()).filter(|at| at % 4_096 < 200) {
+        file[at] ^= 1 << (at % 7 + 1);
+        assert!(at % 16 != 0 || (import(&file, true).is_err() && import(&file[..at], false).is_err()), "byte {at}");
+        let _ = import(&file[..file.len() - 32], true);
+        file[at] ^= 1 << (at % 7 + 1);
+    }
+}
+
+#[test]
+fn what_makes_no_state_is_named() {
+    let deletion = |revision| {
+        vec![(
+            schema::encode_place(Revision(revision), crate::types::Sub(0), mvcc::Kind::Delete),
+            b"\x0a\x01k".to_vec(),
+        )]
+    };
+    let version = vec![(schema::STORAGE_VERSION.to_vec(), b"3.8.0".to_vec())];
+    for (buckets, says) in [
+        ([(&b"logs"[..], vec![]), (schema::META, vec![])], "no file of etcd"),
+        ([(schema::KEY, vec![]), (schema::META, version)], "the schema of etcd 3.8.0"),
+        ([(schema::KEY, deletion(3)), (schema::META, vec![])], "missing behind revision 1"),
+        ([(schema::KEY, deletion(2)), (schema::META, vec![])], "deletes a key that is not there"),
+    ] {
+        let refusal = import(&bolt(&buckets), true).err().unwrap().to_string();
+        assert!(refusal.contains(says), "{refusal}");
+    }
+}

@@ -1,0 +1,102 @@
+//! The whole state for somebody outside: made by a thread that gives way to clients, no faster than it is taken.
+
+use std::{
+    io::{self, BufWriter, Write},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::{pace::Pace, shared::Shared, thread::spawn_behind};
+use crate::{
+    engine::View,
+    etcd_file::Export,
+    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Saving},
+    state::Point,
+    types::{LogIndex, Revision},
+};
+
+/// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody.
+const REST: f32 = 1.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupFormat {
+    /// A saved archive (`snapshot`).
+    Archive,
+    /// etcd's file (`etcd_file`).
+    Etcd,
+}
+
+/// The state as it was published at one moment. Dropping it ends the work.
+pub struct Backup {
+    pub revision: Revision,
+    /// Each with how many bytes are left in front of the digest; of an archive that is an estimate.
+    pub pieces: mpsc::Receiver<(Bytes, u64)>,
+}
+
+impl Backup {
+    /// `estimate`: bytes of the store. None: too many are being read.
+    pub(super) fn begin(shared: &Arc<Shared>, format: BackupFormat, estimate: u64) -> Option<Self> {
+        let (view, point, pin) = shared.archives.backup(&shared.published)?;
+        let (to, pieces) = mpsc::channel(1);
+        let (shared, revision) = (Arc::clone(shared), point.revision);
+        let outlet = Outlet { to, left: estimate, pace: Pace::new(REST), applied: point.index, shared };
+        let work = move || {
+            let _pin = pin;
+            match format {
+                BackupFormat::Archive => outlet.archive(view, point),
+                BackupFormat::Etcd => outlet.etcd(view, point),
+            }
+        };
+        spawn_behind("backup", work).ok().map(|_| Self { revision, pieces })
+    }
+}
+
+/// Fails when the reader is gone.
+struct Outlet {
+    to: mpsc::Sender<(Bytes, u64)>,
+    left: u64,
+    pace: Pace,
+    /// At the last rest; it tells whether anybody writes.
+    applied: LogIndex,
+    shared: Arc<Shared>,
+}
+
+impl Outlet {
+    fn archive(mut self, view: View, Point { index, term, revision, compacted, conf_state }: Point) -> io::Result<()> {
+        let meta = ArchiveMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
+        let (mut archive, mut saving) = (Archive::new(view, meta, compacted), Saving::new());
+        for chunk in (0..).map_while(|number| archive.chunk(number)) {
+            saving.pass(&chunk.bytes);
+            self.left = self.left.max(chunk.bytes.len() as u64 + 1);
+            self.send(chunk.bytes)?;
+        }
+        self.left = 0;
+        self.send(saving.end().into())
+    }
+
+    fn etcd(self, view: View, point: Point) -> io::Result<()> {
+        let export = Export::measure(view, point);
+        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, Self { left: export.bytes(), ..self }))
+    }
+
+    fn send(&mut self, piece: Bytes) -> io::Result<()> {
+        self.left = self.left.saturating_sub(piece.len() as u64);
+        self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        let before = std::mem::replace(&mut self.applied, self.shared.applied());
+        self.pace.rest(before == self.applied);
+        Ok(())
+    }
+}
+
+impl Write for Outlet {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.send(Bytes::copy_from_slice(piece)).map(|()| piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

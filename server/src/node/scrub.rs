@@ -1,0 +1,132 @@
+//! The scrub thread: reads the whole log and the whole store now and then, so that rot is found while the other members' copies
+//! are sound, and before a client asks for the place. What follows from it is `integrity`'s.
+
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use super::{
+    log::{LogIo, LogReader, ReadError},
+    shared::Shared,
+    stats::Stats,
+    thread::spawn_behind,
+};
+use crate::{engine::Scrub, types::LogIndex};
+
+/// The first one comes no later, or members that are started daily would never have one.
+const FIRST: Duration = Duration::from_secs(3_600);
+/// Rests are so many times as long as the work.
+const REST: u32 = 9;
+const LOG_PIECE_BYTES: u64 = 1 << 20;
+/// Files come and go under a scrub. What is met so often in a row, in the same words and with a pause between, is no such race.
+const CONFIRMED: usize = 3;
+const PAUSE: Duration = Duration::from_millis(200);
+
+struct Scrubber<Io: LogIo> {
+    shared: Arc<Shared>,
+    store: Scrub,
+    log: LogReader<Io>,
+    end: mpsc::Receiver<Infallible>,
+}
+
+/// The thread, if there is one.
+pub(super) struct Scrubbing(Option<(mpsc::SyncSender<Infallible>, JoinHandle<Option<Infallible>>)>);
+
+impl Scrubbing {
+    /// Comes back when it has let go of the store.
+    pub(super) fn stop(self) {
+        if let Some((alive, thread)) = self.0 {
+            drop(alive);
+            thread.join().expect("a thread that panics stops the process");
+        }
+    }
+}
+
+/// `seed` keeps members that start together from scrubbing together.
+pub(super) fn start<Io: LogIo>(
+    shared: Arc<Shared>,
+    store: Option<Scrub>,
+    log: LogReader<Io>,
+    every: Duration,
+    seed: u64,
+) -> std::io::Result<Scrubbing> {
+    let Some(store) = store.filter(|_| !every.is_zero()) else { return Ok(Scrubbing(None)) };
+    let (alive, end) = mpsc::sync_channel(0);
+    let first = every.min(FIRST).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
+    let thread = spawn_behind("scrub", move || Scrubber { shared, store, log, end }.run(first, every))?;
+    Ok(Scrubbing(Some((alive, thread))))
+}
+
+/// In all of these None says that the member stops.
+impl<Io: LogIo> Scrubber<Io> {
+    fn run(self, first: Duration, every: Duration) -> Option<Infallible> {
+        self.rest(first)?;
+        loop {
+            let began = Instant::now();
+            let damage = self.read_log()?.and(self.read_store()?).err();
+            match &damage {
+                None => {
+                    tracing::info!(target: "conclave", took = ?began.elapsed(), "scrubbed log and store: no damage")
+                }
+                Some(damage) => tracing::error!(
+                    target: "conclave",
+                    damage,
+                    "a file is damaged. This member heals as soon as a majority is well without it, unless --self-heal is \
+                     off; until then it serves what it can read. In a cluster of one or two nobody can heal it: restore a backup"
+                ),
+            }
+            *self.shared.findings.damage() = damage;
+            Stats::add(&self.shared.stats.scrubs, 1);
+            self.rest(every.saturating_sub(began.elapsed()))?;
+        }
+    }
+
+    fn rest(&self, time: Duration) -> Option<()> {
+        (self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)).then_some(())
+    }
+
+    fn read_log(&self) -> Option<Result<(), String>> {
+        let (mut next, end) = (LogIndex(0), self.shared.applied().next());
+        while next < end {
+            let began = Instant::now();
+            next = match self.log.read(next, end, LOG_PIECE_BYTES) {
+                Ok(entries) => entries.last().map_or(end, |entry| entry.index.next()),
+                Err(ReadError::Cut) => self.log.first_index(),
+                Err(ReadError::Unavailable) => end,
+                Err(damage) => return Some(Err(damage.to_string())),
+            };
+            self.rest(began.elapsed() * REST)?;
+        }
+        Some(Ok(()))
+    }
+
+    fn read_store(&self) -> Option<Result<(), String>> {
+        let (mut scrub, mut met) = (self.store.clone(), Vec::new());
+        while !scrub.is_done() {
+            let mut began = Instant::now();
+            let stepped = scrub.step(&mut || {
+                let goes_on = self.rest(began.elapsed() * REST).is_some();
+                began = Instant::now();
+                goes_on
+            });
+            match stepped {
+                Ok(()) => met.clear(),
+                Err(damage) => {
+                    met.retain(|before| *before == damage);
+                    met.push(damage);
+                }
+            }
+            if met.len() == CONFIRMED {
+                return met.pop().map(Err);
+            }
+            self.rest(PAUSE)?;
+        }
+        Some(Ok(()))
+    }
+}
