@@ -2,7 +2,7 @@
 # install), honours CARGO_TARGET_DIR, and may be run from anywhere with `make -C`.
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks apiserver scale release format
+.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks apiserver scale size release format
 
 help: ## What can be done here
 	@echo 'Conclave: a coordination service that speaks the etcd v3 API.'
@@ -50,8 +50,8 @@ chaos: ## Real members under faults of processes, networks, disks and clocks: MI
 power: ## Real members on disks of their own whose power is cut: ROUNDS=20, or SEED of a failing run
 	@scripts/power.sh
 
-rot: ## Damage each kind of file of a real member, DAMAGES=5000 times: no answer may be wrong
-	@scripts/proof.sh rot $(if $(DAMAGES),--damages $(DAMAGES)) $(if $(SEED),--seed $(SEED))
+rot: ## Damage each kind of file of a real member, DAMAGES=5000 times: no answer may be wrong; HEAL=1: one of three, which must heal
+	@scripts/proof.sh rot $(if $(HEAL),--heal) $(if $(DAMAGES),--damages $(DAMAGES)) $(if $(SEED),--seed $(SEED))
 
 lab: ## A real Kubernetes of three nodes on this machine, and the operator's trials in it
 	@scripts/charts.sh
@@ -63,13 +63,13 @@ bench: ## One member against one etcd 3.7.1, three against three, interleaved; w
 catchup: ## A member that comes back a million entries behind, or behind a cut log: what clients feel of it
 	@scripts/measure.sh catch_up
 
-changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup of 1 GiB: what clients feel of each
+changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup, snapshot, mirror and compaction of it: what clients feel of each
 	@scripts/measure.sh changes
 
 leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it
 	@scripts/measure.sh leases --check
 
-availability: ## Members killed, moved, cut off, with a slow disk: what clients feel of each, beside what they may feel
+availability: ## Members killed, moved, cut off, with a slow disk, under storms: what clients feel of each, beside what they may feel
 	@scripts/measure.sh availability
 
 locks: ## Locks from hand to hand against etcd's client library on etcd, long lines, holders that are killed
@@ -80,6 +80,9 @@ apiserver: ## A real Kubernetes that stores in Conclave, and in etcd: nothing lo
 
 scale: ## A million keys: memory, restart, and whether a compaction is felt (several minutes)
 	@scripts/scale.sh
+
+size: ## One member grows to 10 GiB: memory, restart, lists, backups, newcomers (needs 32 GiB of disk)
+	@scripts/measure.sh size
 
 release: ## Archive, Debian package, container image, bill of materials: built, packed and tried
 	@scripts/release.sh

@@ -52,6 +52,7 @@ prove_power() {
 # Files of a real member, damaged at places that nobody has tried yet.
 prove_rot() {
   cargo run --quiet --locked --bin rot -- --seed "$CONCLAVE_SEED" --damages 200
+  cargo run --quiet --locked --bin rot -- --seed "$CONCLAVE_SEED" --damages 100 --heal
 }
 
 # The simulator, or a test, must find each defect that is put back on purpose.

@@ -546,3 +546,44 @@ pub fn skip(reason: &str) {
         written.and_then(|mut file| file.write_all(line.as_bytes())).expect("the list of skips can be written");
     }
 }
+
+/// A value without labels on the page of metrics.
+///
+/// # Errors
+/// If there is none.
+pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
+    let mut stream = std::net::TcpStream::connect(address)?;
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
+    let page = std::io::read_to_string(stream)?;
+    let line = page.lines().find(|line| line.split(' ').next() == Some(name)).with_context(|| format!("no {name}"))?;
+    Ok(line.rsplit(' ').next().context("a number")?.parse()?)
+}
+
+/// Each sync of a server that runs takes so much longer, for as long as this lives.
+#[derive(Debug)]
+pub struct SlowDisk(Child);
+
+impl SlowDisk {
+    /// Of Conclave's raft log: a tracer makes every call of a thread dear, so the others are left alone.
+    ///
+    /// # Errors
+    /// If strace cannot attach.
+    pub fn of(server: &Server, delay: Duration) -> Result<Self> {
+        let mut threads = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten();
+        let log = threads.find(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"log\n"));
+        let mut strace = Command::new("strace");
+        strace
+            .args(["-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p"])
+            .arg(log.context("its log thread")?.file_name());
+        strace.arg(format!("--inject=fdatasync,fsync:delay_exit={}", delay.as_micros())).stderr(Stdio::piped());
+        let (mut slow, mut said) = (Self(strace.spawn().context("strace")?), String::new());
+        BufReader::new(slow.0.stderr.as_mut().expect("piped")).read_line(&mut said)?;
+        if said.contains("attached") { Ok(slow) } else { bail!("{said}") }
+    }
+}
+
+impl Drop for SlowDisk {
+    fn drop(&mut self) {
+        let _ = (kill_process(Pid::from_child(&self.0), Signal::TERM), self.0.wait());
+    }
+}

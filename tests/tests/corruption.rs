@@ -14,10 +14,22 @@ async fn no_answer_is_wrong(seed: u64) -> Result<()> {
     let mut report = Report::default();
     report.round(seed, 40).await?;
     ensure!(report.violations.is_empty(), "{report}");
-    for kind in [".seg", ".sst", "identity", "known-peers", "backup"] {
+    for kind in [".seg", ".sst", "backup"] {
         let [refused, stopped] = [Fate::Refused, Fate::Stopped].map(|fate| report.fates[kind][fate as usize]);
         ensure!(refused + stopped > 0, "no damage of {kind} was noticed\n{report}");
     }
+    for kind in ["identity", "known-peers"] {
+        ensure!(report.fates[kind][Fate::Harmless as usize] > 0, "the copy of {kind} did not help\n{report}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_among_others_heals() -> Result<()> {
+    let mut report = Report::default();
+    report.round_among_others(3, 20).await?;
+    ensure!(report.violations.is_empty() && report.unhealed() == 0, "{report}");
+    ensure!(report.fates[".sst"][Fate::Healed as usize] > 0, "{report}");
     Ok(())
 }
 

@@ -41,18 +41,22 @@ const ARROWS: &[(&str, &[&str])] = &[
         "api",
         &[
             "node", "session", "traces", "watch", "state", "mvcc", "lease", "auth", "members", "alarm", "version",
-            "quotas", "snapshot",
+            "quotas",
         ],
     ),
     ("discovery", &["members", "unary"]),
     ("traces", &["unary"]),
     ("gateway", &["api"]),
     ("proxy", &["api", "watch"]),
-    ("inspect", &["node", "engine"]),
-    ("restore", &["node", "snapshot", "state", "mvcc", "members", "engine"]),
+    ("inspect", &["node", "etcd_file", "state", "engine"]),
+    ("etcd_file", &["state", "mvcc", "lease", "auth", "members", "alarm", "quotas", "engine"]),
+    ("restore", &["node", "etcd_file", "alarm", "snapshot", "state", "mvcc", "members", "engine"]),
     ("http", &["node", "watch", "state", "mvcc", "alarm", "version", "engine"]),
     ("peer", &["node", "snapshot", "places"]),
-    ("node", &["state", "mvcc", "watch", "lease", "auth", "members", "alarm", "version", "snapshot", "engine"]),
+    (
+        "node",
+        &["state", "mvcc", "watch", "lease", "auth", "members", "alarm", "version", "snapshot", "etcd_file", "engine"],
+    ),
     ("state", &["mvcc", "lease", "auth", "members", "alarm", "version", "quotas", "engine"]),
     ("quotas", &["mvcc", "engine"]),
     ("watch", &["mvcc"]),
@@ -101,7 +105,19 @@ const SHELL_LEAVES: &[&str] = &["config", "metrics", "tls"];
 
 /// The rooms that know no clock, no chance, no thread and no async.
 const CORE: &[&str] = &[
-    "engine", "mvcc", "lease", "auth", "members", "alarm", "version", "state", "watch", "snapshot", "session", "quotas",
+    "engine",
+    "mvcc",
+    "lease",
+    "auth",
+    "members",
+    "alarm",
+    "version",
+    "state",
+    "watch",
+    "snapshot",
+    "session",
+    "quotas",
+    "etcd_file",
 ];
 const NOT_IN_CORE: &[&str] =
     &["tokio", "Instant", "SystemTime", "thread", "rand", "rand_chacha", "HashMap", "HashSet", "async", "env"];

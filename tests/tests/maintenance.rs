@@ -9,12 +9,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
-use conclave_server::engine::{Batch, Engine, EngineOptions, Key, Read as _};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
     etcdctl::{Ctl, FORMATS, Printed},
     process::{Kind, Options, Server, run_to_end},
+    rot::tamper,
 };
 
 const NO_SPACE: i32 = 1;
@@ -379,20 +379,6 @@ async fn history_goes_by_itself() -> Result<()> {
         .await
         .with_context(|| kind.name())?;
     }
-    Ok(())
-}
-
-/// Changes the value of a key behind the back of a member that does not run.
-fn tamper(member: &std::path::Path, key: &[u8]) -> Result<()> {
-    let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..EngineOptions::default() };
-    let engine = Engine::open(&member.join("kv"), &options)?;
-    let value = engine.view().get(&Key::Cur(key)).context("the key is there")?;
-    let mut other = value.to_vec();
-    *other.last_mut().context("it has a value")? ^= 1;
-    let mut batch = Batch::new(engine.view());
-    batch.put(&Key::Cur(key), other.into());
-    engine.write(batch);
-    engine.flush();
     Ok(())
 }
 

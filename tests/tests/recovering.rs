@@ -191,9 +191,12 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
             assert!(opened || kept.get(name) == Some(bytes), "{what:?}: {name} was not kept as it was");
         }
         assert!(kept.contains_key("hard-state"), "{what:?}: {:?}", kept.keys());
-        if matches!(what, Damage::StateBroken) {
-            assert!(data.join("kv.aside").is_dir(), "what could not be opened is kept");
-        }
+        assert_eq!(
+            text.contains("kv.aside"),
+            matches!(what, Damage::StateBroken),
+            "what cannot be opened is put aside"
+        );
+        assert!(!data.join("kv.aside").exists(), "until the member is whole again");
         writers.more(100).await?;
         cluster.caught_up().await?;
     }

@@ -185,7 +185,7 @@ async fn three_members_come_back_from_a_backup() -> Result<()> {
     let before = fill(&cluster.members[0].url()).await?;
     let backup = folder.path().join("backup").display().to_string();
     cluster.caught_up().await?;
-    done(&["snapshot", "save", &backup, &format!("--endpoints={}", cluster.members[1].client)])?;
+    done(&["snapshot", "save", "--archive", &backup, &format!("--endpoints={}", cluster.members[1].client)])?;
     kill_all(&mut cluster)?;
     for n in 0..3 {
         fs::remove_dir_all(&cluster.members[n].data_dir)?;
@@ -386,7 +386,7 @@ async fn a_restore_killed_at_any_call_is_done_again() -> Result<()> {
     cluster.start_members(&[0])?;
     let before = fill(&cluster.members[0].url()).await?;
     let backup = folder.path().join("backup").display().to_string();
-    done(&["snapshot", "save", &backup, &format!("--endpoints={}", cluster.members[0].client)])?;
+    done(&["snapshot", "save", "--archive", &backup, &format!("--endpoints={}", cluster.members[0].client)])?;
     kill_all(&mut cluster)?;
     let data = cluster.members[0].data_dir.clone();
     let args = restore(&cluster, 0, &backup, "t");

@@ -80,4 +80,5 @@ await told("a lock that is taken", () => client.lock("a/lock").acquire());
 await lock.release();
 await client.lock("a/lock").do(() => say("locked again"));
 client.close();
-console.log("done");
+// Now and then the library leaves something behind that keeps Node from ending.
+process.stdout.write("done\n", () => process.exit(0));

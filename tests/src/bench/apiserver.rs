@@ -19,12 +19,12 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{background::metric, commit, cpu::seconds_of, machine};
+use super::{commit, cpu::seconds_of, machine};
 use crate::{
     client,
     cluster::{Cluster, eventually},
     control_plane::{ControlPlane, looks},
-    process::{Kind, Kubernetes, peak_memory_mb},
+    process::{Kind, Kubernetes, metric, peak_memory_mb},
 };
 
 #[derive(Clone, Debug)]

@@ -17,19 +17,21 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
-    background::{OPEN, fill},
+    background::{Generator, OPEN, fill, lasting},
     changes::moves,
     commit, machine, rank,
     sample::{Target, measure},
+    storms::Storm,
 };
 use crate::{
     client::Client,
     cluster::{Cluster, eventually},
-    process::Kind,
+    process::{Kind, SlowDisk, peak_memory_mb},
     writers::Writers,
 };
 
@@ -38,8 +40,8 @@ const RATE: f64 = 1_000.0;
 const READERS: usize = 16;
 /// Acknowledged writes around each event.
 const STEADY: usize = 500;
-/// Of the disk that is slow.
-const SYNC: Duration = Duration::from_millis(100);
+/// Seconds until a storm is at its height.
+const STORM_RISES: u32 = 5;
 const VALUE: usize = 1_024;
 
 /// How often, how long, how much.
@@ -51,6 +53,8 @@ pub struct Plan {
     pub seconds: u32,
     /// What all members hold when they are killed together.
     pub state_mb: u64,
+    /// `kills`, `ailments` or `storms`; all of them if absent.
+    pub only: Option<String>,
 }
 
 /// An event, what is measured of it, and the most that it may be.
@@ -68,13 +72,19 @@ struct Row {
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let rows = runtime.block_on(async {
-        let mut rows = leaders_killed(plan).await?;
-        let moved = moves(Kind::Conclave, plan.times).await?;
-        let moved = moved["gap_p99_ms"].as_f64().context("a gap")?;
-        rows.push(Row { event: "leadership is moved", what: "write gap, p99, ms", measured: moved, most: 300.0 });
-        rows.push(followers_killed(plan).await?);
-        rows.extend(ailing(plan).await?);
-        rows.push(all_killed(plan).await?);
+        let (mut rows, chosen) = (Vec::new(), |name| plan.only.as_ref().is_none_or(|only| only == name));
+        if chosen("kills") {
+            rows.extend(leaders_killed(plan).await?);
+            let moved = moves(Kind::Conclave, plan.times).await?["gap_p99_ms"].as_f64().context("a gap")?;
+            rows.push(Row { event: "leadership is moved", what: "write gap, p99, ms", measured: moved, most: 300.0 });
+            rows.extend([followers_killed(plan).await?, all_killed(plan).await?]);
+        }
+        if chosen("ailments") {
+            rows.extend(ailing(plan).await?);
+        }
+        if chosen("storms") {
+            rows.extend(storms(plan).await?);
+        }
         Ok::<_, anyhow::Error>(rows)
     })?;
     let rows: Vec<_> = rows
@@ -172,38 +182,85 @@ async fn term(url: &str) -> Result<u64> {
     Ok(Client::connect(url).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner().raft_term)
 }
 
-/// A follower that hears nobody, though it is heard; then one whose disk is slow.
+/// Of puts to all members but one, in ms.
+fn p99_without(cluster: &Cluster, ailing: usize, plan: &Plan) -> Result<f64> {
+    let well = cluster.members.iter().enumerate().filter(|(n, _)| *n != ailing);
+    let servers: Vec<_> = well.filter_map(|(_, member)| member.server.as_ref()).collect();
+    let endpoints = servers.iter().map(|server| server.url()).collect();
+    Ok(measure(&Target { servers, endpoints }, OPEN, Some(RATE), plan.seconds)?.p99_ms)
+}
+
+/// Event, whether it befalls the leader, and the milliseconds of a sync; without them the member is deaf, though it is heard.
+const AILMENTS: [(&str, bool, Option<u64>); 4] = [
+    ("a follower hears nobody", false, None),
+    ("a follower's disk takes 100 ms for each sync", false, Some(100)),
+    ("a follower's disk takes 500 ms for each sync", false, Some(500)),
+    ("the leader's disk takes 500 ms for each sync", true, Some(500)),
+];
+
 async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
-    let mut cluster = Cluster::start(Kind::Conclave, 3, 1)?;
-    let ailing = (cluster.leader().await? + 1) % 3;
-    let healthy = |cluster: &Cluster| -> Result<f64> {
-        let well = cluster.members.iter().enumerate().filter(|(n, _)| *n != ailing);
-        let servers: Vec<_> = well.filter_map(|(_, member)| member.server.as_ref()).collect();
-        let endpoints = servers.iter().map(|server| server.url()).collect();
-        Ok(measure(&Target { servers, endpoints }, OPEN, Some(RATE), plan.seconds)?.p99_ms)
-    };
-    let observer = cluster.members[(ailing + 1) % 3].url();
-    let mut rows = Vec::new();
-    for (event, is_deaf) in [("a follower hears nobody", true), ("a follower's disk takes 100 ms for each sync", false)]
-    {
-        let (quiet, before) = (healthy(&cluster)?, term(&observer).await?);
-        if is_deaf {
-            cluster.members[ailing].proxy.faults.black_hole.store(true, SeqCst);
-        } else {
-            let inject = format!("inject=fdatasync,fsync:delay_exit={}", SYNC.as_micros());
-            let strace = ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-e", &inject];
-            cluster.kill(ailing)?;
-            cluster.members[ailing].under = strace.map(str::to_owned).to_vec();
-            cluster.start_members(&[ailing])?;
-            cluster.caught_up().await?;
+    let (cluster, mut rows) = (Cluster::start(Kind::Conclave, 3, 1)?, Vec::new());
+    for (event, leads, sync_ms) in AILMENTS {
+        let leader = cluster.leader().await?;
+        let ailing = if leads { leader } else { (leader + 1) % 3 };
+        let (member, observer) = (&cluster.members[ailing], cluster.members[(ailing + 1) % 3].url());
+        // To the leader and a follower, as afterwards.
+        let (quiet, before) = (p99_without(&cluster, (leader + 1) % 3, plan)?, term(&observer).await?);
+        let server = member.server.as_ref().context("it runs")?;
+        let disk = sync_ms.map(|ms| SlowDisk::of(server, Duration::from_millis(ms))).transpose()?;
+        member.proxy.faults.black_hole.store(disk.is_none(), SeqCst);
+        if leads {
+            let (began, writers) = (Instant::now(), Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(6)));
+            eventually("other leader", async || (cluster.leader().await? != leader).then_some(()).context("the same"))
+                .await?;
+            rows.push(Row {
+                event,
+                what: "until another one leads, s",
+                measured: began.elapsed().as_secs_f64(),
+                most: 5.0,
+            });
+            writers.stop()?;
         }
-        let busy = healthy(&cluster)?;
+        let busy = p99_without(&cluster, ailing, plan)?;
         let changes = term(&observer).await? - before;
-        cluster.members[ailing].proxy.faults.heal();
+        member.proxy.faults.heal();
+        drop(disk);
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {changes} elections");
-        rows.push(Row { event, what: "p99 of puts, times the quiet one", measured: busy / quiet, most: 1.2 });
+        rows.push(Row {
+            event,
+            what: "p99 of puts to the others, times the quiet one",
+            measured: busy / quiet,
+            most: 1.2,
+        });
         rows.push(Row { event, what: "elections", measured: changes as f64, most: 1.0 });
         cluster.caught_up().await?;
+    }
+    Ok(rows)
+}
+
+/// Each against a leader of its own, with clients that behave on it too.
+async fn storms(plan: &Plan) -> Result<Vec<Row>> {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+    let mut rows = Vec::new();
+    for (storm, event) in Storm::ALL {
+        let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
+        let (leader, urls) = (cluster.leader().await?, cluster.urls());
+        let p99 = async || {
+            let generator = Generator::start(&urls, RATE)?;
+            generator.warm().await;
+            lasting(plan.seconds).await;
+            generator.finish()?["p99_ms"].as_f64().context("a p99")
+        };
+        let quiet = p99().await?;
+        let busy = tokio::select! {
+            busy = async { lasting(STORM_RISES).await; p99().await } => busy?,
+            Err(error) = storm.rage(urls[leader].clone()) => return Err(error.context(event)),
+        };
+        let memory = peak_memory_mb(cluster.members[leader].server.as_ref().context("it runs")?.pid())?;
+        eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {memory} MB");
+        rows.push(Row { event, what: "p99 of others' puts, times the quiet one", measured: busy / quiet, most: 2.0 });
+        rows.push(Row { event, what: "most memory of the member, MB", measured: memory as f64, most: 400.0 });
     }
     Ok(rows)
 }

@@ -1,8 +1,6 @@
 //! Clients that go on while something happens to the members, and what they wrote before.
 
 use std::{
-    io::{Read, Write},
-    net::TcpStream,
     process::{Child, Command, Stdio},
     sync::{
         Arc,
@@ -65,7 +63,7 @@ pub(super) async fn fill(urls: &[String], prefix: &str, count: u64, bytes: usize
 }
 
 /// Not all the same, or compression would make the figures those of a smaller store.
-fn value(number: u64, bytes: usize) -> Vec<u8> {
+pub(super) fn value(number: u64, bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5555;
     let next = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -104,15 +102,6 @@ impl Generator {
     }
 }
 
-pub(super) fn metric(address: std::net::SocketAddr, name: &str) -> Result<f64> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page)?;
-    let line = page.lines().find(|line| line.split(' ').next() == Some(name)).with_context(|| format!("no {name}"))?;
-    Ok(line.rsplit(' ').next().context("a number")?.parse()?)
-}
-
 pub(super) fn median(rounds: &[Value], field: &str) -> f64 {
     let mut values: Vec<_> = rounds.iter().filter_map(|round| round[field].as_f64()).collect();
     values.sort_by(f64::total_cmp);
@@ -127,4 +116,9 @@ pub(super) async fn forget(url: &str) -> Result<()> {
     let revision = now.header.context("a header")?.revision;
     kv.compact(pb::CompactionRequest { revision, physical: true }).await?;
     Ok(())
+}
+
+/// A stretch that is measured.
+pub(super) async fn lasting(seconds: u32) {
+    tokio::time::sleep_until((Instant::now() + Duration::from_secs(seconds.into())).into()).await;
 }

@@ -16,11 +16,15 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::{
-    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, median, metric},
+    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, median},
     commit, machine,
     sample::{Target, measure},
 };
-use crate::{client::Client, cluster::Cluster, process::Kind};
+use crate::{
+    client::Client,
+    cluster::Cluster,
+    process::{Kind, metric},
+};
 
 /// A value that is written while the member is away: small, so that a million of them are entries rather than bytes.
 const SMALL: usize = 64;

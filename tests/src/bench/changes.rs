@@ -10,7 +10,7 @@
 
 use std::{
     fmt::Write as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Command,
     time::{Duration, Instant},
 };
@@ -20,17 +20,19 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::{
-    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, median, metric},
+    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
     commit, machine, rank,
     sample::{Target, measure},
 };
 use crate::{
     cluster::Cluster,
     growing::Growing,
-    process::{Kind, conclavectl},
+    process::{Kind, Options, Server, conclavectl, metric},
     writers::Writers,
 };
 
+pub const CASES: [&str; 6] = ["move", "newcomer", "backup", "snapshot", "mirror", "compaction"];
+const QUOTA: &str = "--quota-backend-bytes=17179869184";
 /// Who writes while leadership moves.
 const WRITERS: usize = 64;
 /// Acknowledged writes between two moves: the gap of one must not be that of the next.
@@ -55,8 +57,8 @@ pub struct Plan {
     /// Where backups go.
     pub backup_to: PathBuf,
     pub rounds: u32,
-    /// `move`, `newcomer` or `backup`; all of them if absent.
-    pub only: Option<String>,
+    /// Some of the [`CASES`]; all of them if empty.
+    pub only: Vec<String>,
 }
 
 /// Runs the plan; what it measured, as JSON.
@@ -65,13 +67,12 @@ pub struct Plan {
 /// If a member fails, or does not do what it is asked for.
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let chosen = |name: &str| plan.only.as_ref().is_none_or(|only| name == only);
+    let chosen = |name: &str| plan.only.is_empty() || plan.only.iter().any(|only| name == only);
     let moves = if chosen("move") { runtime.block_on(moves(plan.kind, plan.moves))? } else { Value::Null };
-    let copies = if chosen("newcomer") || chosen("backup") {
-        runtime.block_on(copies(plan, chosen("newcomer"), chosen("backup")))?
-    } else {
-        Vec::new()
-    };
+    // etcd has one kind of backup.
+    let has = |name: &&str| chosen(name) && (plan.kind, *name) != (Kind::Etcd, "backup");
+    let cases: Vec<_> = CASES[1..].iter().copied().filter(has).collect();
+    let copies = if cases.is_empty() { Vec::new() } else { runtime.block_on(copies(plan, &cases))? };
     Ok(json!({
         "server": plan.kind.name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
         "backup_to": plan.backup_to, "machine": machine(), "commit": commit(), "moves": moves, "copies": copies,
@@ -114,31 +115,32 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
     }))
 }
 
-async fn copies(plan: &Plan, newcomer: bool, backup: bool) -> Result<Vec<Value>> {
-    let mut cluster = Growing::found(plan.kind, 3, &["--quota-backend-bytes=17179869184"]).await?;
+async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
+    let mut cluster = Growing::found(plan.kind, 3, &[QUOTA]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024 / COPIES, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = peak / 4.0;
     let mut cases = Vec::new();
-    for (name, wanted) in [("newcomer", newcomer), ("backup", backup)] {
+    for &name in names {
         let mut rounds = Vec::new();
-        for _ in 0..if wanted { plan.rounds } else { 0 } {
+        for _ in 0..plan.rounds {
+            if name == "compaction" {
+                fill(&cluster.urls(), "state", plan.state_mb * 1_024 / COPIES, VALUE).await?;
+            }
             let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
-            forget(&cluster.urls()[0]).await?;
+            if name != "compaction" {
+                forget(&cluster.urls()[0]).await?;
+            }
             let generator = Generator::start(&cluster.urls(), rate)?;
             generator.warm().await;
-            let (took, bytes) = if name == "newcomer" {
-                (come(&mut cluster).await?, f64::NAN)
-            } else {
-                save(&cluster, &plan.backup_to).await?
-            };
+            let took = work(&mut cluster, plan, name).await?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
             let p99 = number("p99_ms")?;
             let round = json!({
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
-                "ratio": p99 / quiet.p99_ms, "took_s": took, "bytes": bytes,
+                "ratio": p99 / quiet.p99_ms, "took_s": took,
             });
             eprintln!("{name:<9} {round}");
             rounds.push(round);
@@ -146,12 +148,10 @@ async fn copies(plan: &Plan, newcomer: bool, backup: bool) -> Result<Vec<Value>>
                 go(&mut cluster).await?;
             }
         }
-        if wanted {
-            cases.push(json!({
-                "case": name, "peak": peak, "rate": rate, "p99_ratio_median": median(&rounds, "ratio"),
-                "took_s_median": median(&rounds, "took_s"), "rounds": rounds,
-            }));
-        }
+        cases.push(json!({
+            "case": name, "peak": peak, "rate": rate, "p99_ratio_median": median(&rounds, "ratio"),
+            "took_s_median": median(&rounds, "took_s"), "rounds": rounds,
+        }));
     }
     Ok(cases)
 }
@@ -161,12 +161,12 @@ fn all(cluster: &Growing) -> Target<'_> {
     Target { servers, endpoints: cluster.urls() }
 }
 
-/// Seconds from the operator's first word until the newcomer votes.
-async fn come(cluster: &mut Growing) -> Result<f64> {
+/// Seconds from the operator's first word until the newcomer votes and serves.
+pub(super) async fn come(cluster: &mut Growing) -> Result<f64> {
     let began = Instant::now();
     let leader = cluster.leader().await?;
     let n = cluster.add(leader, true).await?;
-    let id = cluster.has_started(leader, n).await?;
+    let id = cluster.table(leader).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
     let mut tries = tokio::time::interval(TRY);
     loop {
         tries.tick().await;
@@ -177,6 +177,11 @@ async fn come(cluster: &mut Growing) -> Result<f64> {
             Err(status) => ensure!(began.elapsed() < PATIENCE, "it is not promoted: {status}"),
         }
     }
+    // It has its vote when it has the archive, and serves when that is put in.
+    while cluster.client(n).await?.kv.range(pb::RangeRequest { key: "-".into(), ..Default::default() }).await.is_err() {
+        ensure!(began.elapsed() < PATIENCE, "it does not serve");
+        tries.tick().await;
+    }
     let took = began.elapsed().as_secs_f64();
     if cluster.members[n].server.as_ref().is_some_and(|server| server.kind == Kind::Conclave) {
         let installed = metric(cluster.members[n].client, "conclave_archives_installed_total")?;
@@ -186,7 +191,7 @@ async fn come(cluster: &mut Growing) -> Result<f64> {
 }
 
 /// The newcomer goes again, for the next one.
-async fn go(cluster: &mut Growing) -> Result<()> {
+pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
     let n = cluster.members.len() - 1;
     let id = cluster.id(0, &cluster.members[n].name).await?;
     cluster.remove(0, id).await?;
@@ -196,19 +201,34 @@ async fn go(cluster: &mut Growing) -> Result<()> {
     Ok(())
 }
 
-/// Seconds and bytes of a backup that is taken from a follower.
-async fn save(cluster: &Growing, to: &Path) -> Result<(f64, f64)> {
-    let leader = cluster.leader().await?;
-    let follower = (0..3).find(|n| *n != leader).context("a follower")?;
-    let folder = tempfile::tempdir_in(to).with_context(|| format!("a folder in {}", to.display()))?;
-    let file = folder.path().join("backup");
-    let endpoint = cluster.members[follower].client.to_string();
-    let mut command = Command::new(conclavectl()?);
-    command.args(["--endpoints", &endpoint, "--command-timeout", "600s", "snapshot", "save"]).arg(&file);
+/// Seconds of one of the [`CASES`].
+async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
+    let follower = cluster.members[(cluster.leader().await? + 1) % 3].client.to_string();
+    let folder =
+        tempfile::tempdir_in(&plan.backup_to).with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
+    let (mut command, to) = (Command::new(conclavectl()?), folder.path().join("copy"));
+    command.args(["--endpoints", &follower, "--command-timeout", "600s"]);
+    let destination;
+    match name {
+        "newcomer" => return come(cluster).await,
+        "compaction" => {
+            let (url, began) = (cluster.urls().remove(0), Instant::now());
+            let answered = async { forget(&url).await.map(|()| began.elapsed().as_secs_f64()) };
+            return tokio::join!(answered, lasting(plan.seconds)).0;
+        }
+        "mirror" => {
+            // It stands in for another machine.
+            let (under, flags) = (vec!["nice".into(), "-19".into()], vec![QUOTA.into()]);
+            destination =
+                Server::start(Kind::Conclave, &Options { data_dir: Some(to), under, flags, ..Options::default() })?;
+            command.args(["mirror", "--prefix=state", "--finish", &destination.url()])
+        }
+        _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(to),
+    };
     let began = Instant::now();
     let output = tokio::task::spawn_blocking(move || command.output()).await??;
     ensure!(output.status.success(), "conclavectl: {}", String::from_utf8_lossy(&output.stderr));
-    Ok((began.elapsed().as_secs_f64(), std::fs::metadata(&file)?.len() as f64))
+    Ok(began.elapsed().as_secs_f64())
 }
 
 /// The table, for people.
@@ -244,8 +264,9 @@ pub fn markdown(result: &Value) -> String {
         let _ = writeln!(
             out,
             "\nA state of {} MB (values of 1 KiB) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
-             Newcomer: from `member add --learner` until it votes. Backup: `conclavectl snapshot save` from a follower, to \
-             `{}`. Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds.\n\n\
+             Newcomer: from `member add --learner` until it votes. Backup (an archive), snapshot (etcd's file) and mirror: \
+             by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
+             Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds.\n\n\
              | copy | puts/s | quiet p99 | p99 meanwhile | ratio, median | each | took, s |\n|---|--:|--:|--:|--:|---|--:|",
             result["state_mb"],
             text("backup_to"),

@@ -8,7 +8,7 @@
 //! all members, with what a dead leader costs its clients ([`failover`]). [`catch_up`]: what they feel of a member that comes
 //! back from far behind. [`changes`]: what they feel of what an operator does. Both have clients that go on meanwhile
 //! ([`background`]). [`availability`]: what they feel of what befalls members. [`apiserver`]: what a real API server feels of its
-//! store. [`locks`]: how they go from hand to hand.
+//! store. [`locks`]: how they go from hand to hand. [`size`]: what a member takes as it grows.
 
 pub mod apiserver;
 pub mod availability;
@@ -21,6 +21,8 @@ mod guarded;
 pub mod locks;
 pub mod one;
 mod sample;
+pub mod size;
+mod storms;
 pub mod three;
 
 use std::{fs, path::Path, process::Command};

@@ -22,16 +22,19 @@ struct Args {
     /// What all members hold when they are killed together, in megabytes.
     #[arg(long, default_value_t = 1_024)]
     state_mb: u64,
+    /// One part of the table.
+    #[arg(long, value_parser = ["kills", "ailments", "storms"])]
+    only: Option<String>,
     /// Where JSON and table go; nowhere if absent.
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 fn main() -> Result<()> {
-    let Args { times, seconds, state_mb, out } = Args::parse();
+    let Args { times, seconds, state_mb, only, out } = Args::parse();
     ensure!(times > 0, "--times 0: nothing would happen");
     bench::must_be_measurable()?;
-    let result = run(&Plan { times, seconds, state_mb })?;
+    let result = run(&Plan { times, seconds, state_mb, only })?;
     println!("{}", markdown(&result));
     if let Some(folder) = out {
         write(&result, &markdown(&result), &folder, "availability")?;

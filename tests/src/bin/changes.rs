@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
 use conclave_tests::{
     bench::{
         self,
-        changes::{Plan, markdown, run},
+        changes::{CASES, Plan, markdown, run},
         write,
     },
     process::Kind,
@@ -30,9 +30,9 @@ struct Args {
     backup_to: PathBuf,
     #[arg(long, default_value_t = 3)]
     rounds: u32,
-    /// `move`, `newcomer` or `backup`; all of them if absent.
-    #[arg(long)]
-    only: Option<String>,
+    /// All of them if absent.
+    #[arg(long, value_delimiter = ',', value_parser = CASES)]
+    only: Vec<String>,
     /// Measure the real etcd instead; nothing is judged then.
     #[arg(long)]
     etcd: bool,
@@ -53,15 +53,12 @@ struct Args {
 fn main() -> Result<()> {
     let args = Args::parse();
     bench::must_be_measurable()?;
-    if let Some(only) = args.only.as_deref().filter(|only| !["move", "newcomer", "backup"].contains(only)) {
-        bail!("--only {only}: move, newcomer or backup");
-    }
     let kind = if args.etcd { Kind::Etcd } else { Kind::Conclave };
     let Args { moves, state_mb, seconds, rounds, backup_to, .. } = args;
     let result = run(&Plan { kind, moves, state_mb, seconds, rounds, backup_to, only: args.only })?;
     println!("{}", markdown(&result));
     if let Some(folder) = args.out {
-        write(&result, &markdown(&result), &folder, "changes")?;
+        write(&result, &markdown(&result), &folder, if args.etcd { "changes-etcd" } else { "changes" })?;
     }
     if args.etcd {
         return Ok(());
@@ -69,7 +66,8 @@ fn main() -> Result<()> {
     if let Some(gap) = result["moves"]["gap_p99_ms"].as_f64() {
         ensure!(gap <= args.gap_ms, "p99 of the gaps of moves is {gap:.0} ms");
     }
-    for case in result["copies"].as_array().into_iter().flatten() {
+    // A mirror is a client like any other, and nothing is promised of it.
+    for case in result["copies"].as_array().into_iter().flatten().filter(|case| case["case"] != "mirror") {
         let (name, number) = (&case["case"], |field: &str| case[field].as_f64().unwrap_or(f64::INFINITY));
         let (ratio, took) = (number("p99_ratio_median"), number("took_s_median"));
         ensure!(ratio <= args.most, "{name}: p99 is {ratio:.2} times the quiet one");

@@ -17,6 +17,9 @@ const ROUND: usize = 200;
 struct Args {
     #[arg(long, default_value_t = 2 * ROUND)]
     damages: usize,
+    /// Damage one of three members, which is to heal by itself; otherwise one that is alone.
+    #[arg(long)]
+    heal: bool,
     /// Of the first round; later ones count on. By default another one each time.
     #[arg(long)]
     seed: Option<u64>,
@@ -30,7 +33,12 @@ async fn main() -> Result<()> {
     let (args, began, mut report) = (Args::parse(), Instant::now(), Report::default());
     let (first, mut runs) = (args.seed.unwrap_or_else(|| rand::random::<u32>().into()), 0);
     while report.count() < args.damages && report.violations.is_empty() {
-        report.round(first + runs, ROUND.min(args.damages - report.count())).await?;
+        let (seed, damages) = (first + runs, ROUND.min(args.damages - report.count()));
+        if args.heal {
+            report.round_among_others(seed, damages).await?
+        } else {
+            report.round(seed, damages).await?
+        }
         println!("seed {}: {} of {} damages", first + runs, report.count(), args.damages);
         runs += 1;
     }
@@ -39,5 +47,6 @@ async fn main() -> Result<()> {
     let sum = Sum { runs, time: began.elapsed(), disk_faults, violations, ..Sum::default() };
     ledger::note(args.ledger.as_deref(), Campaign::Rot, &sum)?;
     ensure!(violations == 0, "again with `make rot SEED={}`", first + runs - 1);
+    ensure!(!args.heal || report.unhealed() * 100 <= report.count(), "{} were not healed", report.unhealed());
     Ok(())
 }

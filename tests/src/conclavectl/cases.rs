@@ -313,7 +313,8 @@ etcdctl 3.7.1, and it serves etcd clusters as well. `conclavectl help COMMAND` s
 - Settings are read from `CONCLAVECTL_…` too, which count more than `ETCDCTL_…`.
 - A value of a flag or variable that makes no sense is always refused; etcdctl passes over those of variables.
 - `snapshot save` checks the digest of what it was sent before the file gets its name; `snapshot status` and `snapshot verify` read all of
-  a file that a Conclave member streamed (what is in it is Conclave's own archive, which `etcdutl` cannot read).
+  a file. It is in etcd's format; with `--archive` in Conclave's own, which also holds what etcd has no place for.
+- `import etcd-snapshot`, `export etcd-snapshot` and `mirror`: moving in from etcd, and back (`docs/migration.md`).
 - `snapshot restore` makes a member's folder of such a file, with the flags of `etcdutl snapshot restore`. Revisions go up by 1,000,000,000
   and history is marked compacted unless `--bump-revision=0` is given (etcdutl leaves both as they are unless it is asked), and the ids depend
   on the file too (`docs/operations/restore.md`). `--wal-dir` and `--initial-memory-map-size` are not there.

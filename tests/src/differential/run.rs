@@ -109,12 +109,13 @@ pub(super) struct Pair {
 impl Pair {
     async fn connect(config: &Config) -> Result<Self> {
         let clients = [Client::connect(&config.urls[0]).await?, Client::connect(&config.urls[1]).await?];
+        let at = clients[0].maintenance.clone().hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();
         Ok(Self {
             urls: config.urls.clone(),
             clients,
-            revision: 1,
-            compacted: -1,
-            hashed: BTreeSet::new(),
+            revision: at.hash_revision,
+            compacted: at.compact_revision,
+            hashed: Some(at.compact_revision).filter(|revision| *revision >= 0).into_iter().collect(),
             coverage: Coverage::default(),
             planted: Planted::new(config.mutation),
             history: VecDeque::with_capacity(HISTORY),
@@ -167,7 +168,7 @@ fn shortened(text: &str, most: usize) -> String {
     }
 }
 
-/// Runs one script against two fresh servers.
+/// Runs one script against two servers that hold the same.
 ///
 /// # Errors
 /// On a [`Difference`], with the seed and the last operations; when something was never covered; when a server fails.

@@ -2,7 +2,8 @@
 
 use std::{fs, path::Path};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use conclave_server::engine::{Batch, Engine, EngineOptions, Key, Read as _};
 use rand::{Rng, RngExt, seq::IndexedRandom};
 
 /// What is lost or misplaced at a time: a sector, or a page.
@@ -51,4 +52,21 @@ impl Damage {
         fs::write(file, &bytes)?;
         Ok((bytes != sound).then_some(at))
     }
+}
+
+/// Changes the value of a key behind the back of a member that does not run.
+///
+/// # Errors
+/// If it has no such key.
+pub fn tamper(member: &Path, key: &[u8]) -> Result<()> {
+    let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..EngineOptions::default() };
+    let engine = Engine::open(&member.join("kv"), &options)?;
+    let value = engine.view().get(&Key::Cur(key)).context("the key is there")?;
+    let mut other = value.to_vec();
+    *other.last_mut().context("it has a value")? ^= 1;
+    let mut batch = Batch::new(engine.view());
+    batch.put(&Key::Cur(key), other.into());
+    engine.write(batch);
+    engine.flush();
+    Ok(())
 }

@@ -47,11 +47,9 @@ impl Subject {
         let learner = growing.add(0, true).await?;
         growing.remove(0, growing.has_started(0, learner).await?).await?;
         growing.kill(learner)?;
-        growing.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
-        growing.ctl(0, &["role", "add", "reader"])?;
-        growing.ctl(0, &["role", "grant-permission", "reader", "read", "key/", "--prefix"])?;
+        furnish(&growing).await?;
         for life in 0..3 {
-            write(&mut growing.client(0).await?, life == 1, rng).await?;
+            write(&mut growing.client(0).await?, WRITES, life == 1, rng).await?;
             if life == 2 {
                 // A flush that the list of files ends with, on whose word the log is cut.
                 fill_log(&growing.client(0).await?, &data).await?;
@@ -66,7 +64,7 @@ impl Subject {
             growing.start(0)?;
         }
         if killed {
-            write(&mut growing.client(0).await?, false, rng).await?;
+            write(&mut growing.client(0).await?, WRITES, false, rng).await?;
             growing.kill(0)?;
             // A start marks all that it finds as durable. What no mark names yet is not told from a torn tail, by design.
             growing.start(0)?;
@@ -97,8 +95,16 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn write(client: &mut Client, compacts: bool, rng: &mut impl Rng) -> Result<()> {
-    for n in 0..WRITES {
+/// What [`ask`] asks for beside keys.
+pub(super) async fn furnish(growing: &Growing) -> Result<()> {
+    growing.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
+    growing.ctl(0, &["role", "add", "reader"])?;
+    growing.ctl(0, &["role", "grant-permission", "reader", "read", "key/", "--prefix"])?;
+    Ok(())
+}
+
+pub(super) async fn write(client: &mut Client, writes: usize, compacts: bool, rng: &mut impl Rng) -> Result<()> {
+    for n in 0..writes {
         let key = format!("key/{:03}", rng.random_range(0..KEYS)).into();
         if n % 10 == 9 {
             client.kv.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;
@@ -107,7 +113,7 @@ async fn write(client: &mut Client, compacts: bool, rng: &mut impl Rng) -> Resul
         let value = (0..rng.random_range(0..200)).map(|_| rng.random_range(b'a'..b'e')).collect();
         let lease = if n % 7 == 0 { LEASE } else { 0 };
         let done = client.kv.put(pb::PutRequest { key, value, lease, ..Default::default() }).await?.into_inner();
-        if compacts && n == WRITES / 2 {
+        if compacts && n == writes / 2 {
             let revision = done.header.context("a header")?.revision;
             client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
         }

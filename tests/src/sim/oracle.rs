@@ -87,6 +87,8 @@ pub(super) fn outcome(applied: &Applied) -> Outcome {
         Ok(Reply::Expired(ids)) => out.extend(format!("{ids:?}").as_bytes()),
         Ok(Reply::Alarm(reply)) => reply.encode(&mut out).expect("memory"),
     }
+    // By which members compare themselves. No entry here is wide enough to be without one.
+    out.extend(applied.digest.unwrap_or_default().to_le_bytes());
     let effects = &applied.effects;
     out.extend(format!("{:?} {:?}", effects.leases, effects.compacted).as_bytes());
     out.extend(format!("{} {:?} {:?}", effects.members_changed, effects.reconfigured, effects.issued).as_bytes());

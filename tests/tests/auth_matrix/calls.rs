@@ -386,6 +386,8 @@ fn cluster() -> Vec<Call> {
             &|| admin::SetQuotaRequest { remove: true, quota: None }.encode_to_vec(),
             Asked::Root,
         ),
+        call(Method::AdminArchive, &Vec::new, Asked::Root),
+        call(Method::AdminLog, &Vec::new, Asked::Root),
         call(Method::AdminQuotas, &Vec::new, Asked::Root),
         call(Method::HealthCheck, &Vec::new, Asked::Nothing),
         call(Method::HealthWatch, &Vec::new, Asked::Nothing),

@@ -41,9 +41,12 @@ impl Scene {
     /// What whoever calls is told, before he is asked who he is.
     pub(crate) fn before_all(self, call: &Call) -> Result<Option<&'static str>> {
         let served = match call.method {
-            Method::Status | Method::Snapshot | Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates => {
-                true
-            }
+            Method::Status
+            | Method::Snapshot
+            | Method::AdminArchive
+            | Method::AdminInfo
+            | Method::AdminDrain
+            | Method::AdminCertificates => true,
             Method::Range => pb::RangeRequest::decode(call.message.clone())?.serializable,
             _ => false,
         };

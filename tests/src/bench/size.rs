@@ -1,0 +1,137 @@
+//! One member that grows, and at each size: what it holds in memory, how soon it is back after a kill, and what a list, a
+//! compaction, a backup and a newcomer take.
+
+use std::{fmt::Write as _, ops::Range, time::Instant};
+
+use anyhow::{Result, ensure};
+use conclave_proto::etcdserverpb as pb;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+
+use super::{
+    background::{forget, value},
+    changes::{come, go},
+    commit, machine, rank,
+};
+use crate::{
+    client::Client,
+    growing::Growing,
+    process::{Kind, peak_memory_mb},
+};
+
+const VALUE: usize = 1_024;
+const KEYS_A_GIB: u64 = 1 << 20;
+/// Puts of one transaction; and keys between two compactions, so that the disk need not hold all twice.
+const TOGETHER: u64 = 128;
+const COMPACTED: u64 = KEYS_A_GIB / 4;
+
+/// Field, head, digits.
+const COLUMNS: [(&str, &str, usize); 10] = [
+    ("gib", "GiB of values", 0),
+    ("disk_gib", "GiB on disk", 1),
+    ("memory_mb", "most memory, MB", 0),
+    ("restart_s", "kill -9 to a linearizable get, s", 2),
+    ("get_ms", "get, ms", 2),
+    ("list_ms", "list of 500, ms", 1),
+    ("compaction_ms", "compaction answered, ms", 1),
+    ("backup_s", "backup, s a GiB", 1),
+    ("newcomer_s", "newcomer, s a GiB", 1),
+    ("fill_s", "filling, s a GiB", 0),
+];
+
+fn key(number: u64) -> bytes::Bytes {
+    format!("/registry/pods/namespace-{:05}/pod-{number:010}", number / 1_000).into()
+}
+
+async fn fill(url: &str, keys: Range<u64>) -> Result<()> {
+    let client = Client::connect(url).await?;
+    let txn = async |first: u64| {
+        let put = |n| pb::PutRequest { key: key(n), value: value(n, VALUE).into(), ..Default::default() };
+        let success = (first..first + TOGETHER)
+            .map(|n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) });
+        client.kv.clone().txn(pb::TxnRequest { success: success.collect(), ..Default::default() }).await?;
+        if first.is_multiple_of(COMPACTED) { forget(url).await } else { Ok(()) }
+    };
+    stream::iter(keys.step_by(TOGETHER as usize)).map(txn).buffer_unordered(8).try_collect().await
+}
+
+/// Milliseconds, the median of a hundred at random places.
+async fn read(client: &mut Client, keys: u64, count: u64) -> Result<f64> {
+    let mut times = Vec::new();
+    for first in (0..100).map(|_| rand::random_range(0..keys - count)) {
+        let (began, range) =
+            (Instant::now(), pb::RangeRequest { key: key(first), range_end: key(first + count), ..Default::default() });
+        ensure!(client.kv.range(range).await?.into_inner().kvs.len() as u64 == count, "keys are missing");
+        times.push(began.elapsed().as_secs_f64() * 1e3);
+    }
+    Ok(rank(&mut times, 0.5))
+}
+
+async fn seconds(work: impl Future<Output = Result<()>>) -> Result<f64> {
+    let began = Instant::now();
+    work.await.map(|()| began.elapsed().as_secs_f64())
+}
+
+async fn grow(cluster: &mut Growing, from: u64, gib: u64) -> Result<Value> {
+    let memory = |cluster: &Growing| -> Result<u64> {
+        let mut all = cluster.members.iter().filter_map(|member| member.server.as_ref());
+        all.try_fold(0, |most, server| Ok(peak_memory_mb(server.pid())?.max(most)))
+    };
+    let (url, keys) = (cluster.urls().remove(0), gib * KEYS_A_GIB);
+    let filled = seconds(fill(&url, from * KEYS_A_GIB..keys)).await?;
+    let filling_mb = memory(cluster)?;
+    cluster.kill(0)?;
+    let restart = seconds(async {
+        cluster.start(0)?;
+        let last = pb::RangeRequest { key: key(keys - 1), ..Default::default() };
+        ensure!(cluster.client(0).await?.kv.range(last).await?.into_inner().count == 1, "the last key is missing");
+        Ok(())
+    });
+    let (restart, compaction) = (restart.await?, seconds(forget(&url)).await?);
+    let mut client = cluster.client(0).await?;
+    let backup = seconds(async {
+        let pieces = client.admin.archive(pb::SnapshotRequest {}).await?.into_inner();
+        Ok(pieces.try_for_each(async |_| Ok(())).await?)
+    });
+    let (backup, get, list) = (backup.await?, read(&mut client, keys, 1).await?, read(&mut client, keys, 500).await?);
+    let disk = client.maintenance.status(pb::StatusRequest {}).await?.into_inner().db_size;
+    let newcomer = come(cluster).await?;
+    let row = json!({
+        "gib": gib, "disk_gib": disk as f64 / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb), "restart_s": restart,
+        "get_ms": get, "list_ms": list, "compaction_ms": compaction * 1e3, "backup_s": backup / gib as f64,
+        "newcomer_s": newcomer / gib as f64, "fill_s": filled / (gib - from) as f64,
+    });
+    eprintln!("{row}");
+    go(cluster).await.map(|()| row)
+}
+
+/// `sizes`: GiB of values, rising. The disk needs room for three times the last.
+///
+/// # Errors
+/// If a member fails.
+pub async fn run(sizes: &[u64]) -> Result<Value> {
+    let (mut cluster, mut rows) = (Growing::begin(Kind::Conclave, &["--quota-backend-bytes=-1"])?, Vec::new());
+    for (from, gib) in [0].iter().chain(sizes).zip(sizes) {
+        ensure!(gib > from, "sizes must rise");
+        rows.push(grow(&mut cluster, *from, *gib).await?);
+    }
+    Ok(json!({ "machine": machine(), "commit": commit(), "rows": rows }))
+}
+
+/// The table, for people.
+#[must_use]
+pub fn markdown(result: &Value) -> String {
+    let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());
+    let mut out = format!(
+        "# What size costs\n\nOne member with default flags and no quota, commit {commit}, {machine}. Values have 1 KiB and do not \
+         compress, so each GiB is a million keys; they are written in the order of their keys. Memory is the most that the member or \
+         a newcomer ever had resident; the kernel's cache comes on top. Gets and lists are medians, at random places.\n\n| {} |\n|{}\n",
+        COLUMNS.map(|(_, head, _)| head).join(" | "),
+        "--:|".repeat(COLUMNS.len()),
+    );
+    for row in result["rows"].as_array().into_iter().flatten() {
+        let cells = COLUMNS.map(|(field, _, digits)| format!("{:.digits$}", row[field].as_f64().unwrap_or(f64::NAN)));
+        let _ = writeln!(out, "| {} |", cells.join(" | "));
+    }
+    out
+}

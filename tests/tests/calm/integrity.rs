@@ -1,0 +1,186 @@
+//! Members that rot, differ or crawl while they run. Whoever starts a member again stands in for systemd or Kubernetes.
+
+use std::{fs, os::unix::fs::FileExt, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::etcdserverpb as pb;
+use conclave_tests::{
+    cluster::{agree, eventually},
+    growing::Growing,
+    process::{Kind, SlowDisk, metric, skip},
+    rot::tamper,
+    writers::Writers,
+};
+
+use super::{everything, fill, put};
+
+const SCRUB: &str = "--scrub-interval=1s";
+
+async fn filled(size: usize, flags: &[&str]) -> Result<Growing> {
+    let cluster = Growing::found(Kind::Conclave, size, flags).await?;
+    fill(&cluster.client(0).await?, "k", 20_000, 0).await?;
+    agree(&cluster.urls()).await?;
+    Ok(cluster)
+}
+
+/// With its state in tables that no compaction is going to read.
+async fn stop(cluster: &mut Growing, n: usize) -> Result<()> {
+    cluster.client(n).await?.maintenance.defragment(pb::DefragmentRequest {}).await?;
+    eventually("compaction", async || {
+        cluster.logs().contains("compacted the whole store").then_some(()).context("not yet")
+    })
+    .await?;
+    let mut server = cluster.members[n].server.take().context("it runs")?;
+    tokio::task::spawn_blocking(move || server.stop()).await?.map(drop)
+}
+
+/// The largest file of a folder, in its place.
+fn rot(cluster: &Growing, n: usize, folder: &str) -> Result<()> {
+    let files = cluster.members[n].data_dir.join(folder).read_dir()?.flatten().map(|file| file.path());
+    let written =
+        files.filter(|file| file.ends_with("00000000.seg") || file.extension().is_some_and(|end| end == "sst"));
+    let file = written.max_by_key(|file| file.metadata().map_or(0, |file| file.len())).context("a file")?;
+    Ok(fs::OpenOptions::new().write(true).open(file)?.write_all_at(b"not what was written", 100_000)?)
+}
+
+async fn reaches(cluster: &Growing, n: usize, name: &str, least: f64) -> Result<()> {
+    eventually(name, async || (metric(cluster.members[n].client, name)? >= least).then_some(()).context("too low"))
+        .await
+}
+
+async fn heals(cluster: &mut Growing, n: usize, why: &str) -> Result<()> {
+    let words = cluster.members[n].server.take().context("it runs")?.last_words()?;
+    ensure!(words.contains("data-damaged") && words.contains(why), "{words}");
+    cluster.start(n)?;
+    let said = fs::read_to_string(cluster.members[n].options.log.as_ref().context("a log")?)?;
+    ensure!(said.contains("has recovered") && !cluster.members[n].data_dir.join("kv.aside").exists(), "{said}");
+    ensure!(everything(&cluster.client(n).await?, 0).await? == everything(&cluster.client(0).await?, 0).await?);
+    agree(&cluster.urls()).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_scrub_finds_rot_and_the_member_heals_when_it_can_be_spared() -> Result<()> {
+    let mut cluster = filled(3, &[SCRUB]).await?;
+    stop(&mut cluster, 1).await?;
+    cluster.start(1)?;
+    // All of it is in its cache from here on.
+    agree(&cluster.urls()).await?;
+    cluster.kill(2)?;
+    cluster.leader().await?;
+    reaches(&cluster, 1, "conclave_scrubs_total", metric(cluster.members[1].client, "conclave_scrubs_total")? + 2.0)
+        .await?;
+    rot(&cluster, 1, "kv")?;
+    reaches(&cluster, 1, "conclave_data_damaged", 1.0).await?;
+    put(&cluster.client(0).await?, "needs", "its vote", 0).await?;
+    cluster.start(2)?;
+    heals(&mut cluster, 1, ".sst").await?;
+    rot(&cluster, 2, "log")?;
+    heals(&mut cluster, 2, ".seg").await
+}
+
+/// Its start line says nothing of who the members are.
+#[tokio::test]
+async fn a_read_finds_rot_in_a_member_that_came_later() -> Result<()> {
+    let mut cluster = filled(2, &[]).await?;
+    let n = cluster.add(0, false).await?;
+    cluster.has_started(0, n).await?;
+    agree(&cluster.urls()).await?;
+    stop(&mut cluster, n).await?;
+    rot(&cluster, n, "kv")?;
+    cluster.start(n)?;
+    ensure!(cluster.client(n).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
+    heals(&mut cluster, n, "checksum").await
+}
+
+#[tokio::test]
+async fn a_member_that_is_alone_says_so_and_keeps_what_it_has() -> Result<()> {
+    let mut cluster = filled(1, &[SCRUB]).await?;
+    stop(&mut cluster, 0).await?;
+    rot(&cluster, 0, "kv")?;
+    cluster.start(0)?;
+    reaches(&cluster, 0, "conclave_data_damaged", 1.0).await?;
+    ensure!(cluster.client(0).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
+    cluster.ended(0).await?;
+    cluster.start(0)?;
+    ensure!(cluster.logs().contains("no majority can give another"), "{}", cluster.logs());
+    put(&cluster.client(0).await?, "z", "still", 0).await.map(drop)
+}
+
+/// Its checksums are right, as after a bit that flipped in memory.
+async fn differing(size: usize, flags: &[&str]) -> Result<Growing> {
+    let mut cluster = filled(size, flags).await?;
+    stop(&mut cluster, 1).await?;
+    tamper(&cluster.members[1].data_dir, b"k000007")?;
+    cluster.start(1)?;
+    let client = cluster.client(0).await?;
+    put(&client, "k000006", "alike", 0).await?;
+    reaches(&cluster, 1, "conclave_entries_compared_total", 1.0).await?;
+    // If it leads, it may end before it has answered.
+    let _ = put(&client, "k000007", "replaces something else there", 0).await;
+    Ok(cluster)
+}
+
+#[tokio::test]
+async fn a_member_that_is_outvoted_heals() -> Result<()> {
+    let mut cluster = differing(3, &[]).await?;
+    heals(&mut cluster, 1, "a majority made something else").await?;
+    put(&cluster.client(1).await?, "no", "alarm", 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn otherwise_there_is_an_alarm() -> Result<()> {
+    for (size, flag) in [(2, "--self-heal=true"), (3, "--self-heal=false")] {
+        let cluster = differing(size, &[flag]).await?;
+        let member_id = if size == 2 { 0 } else { cluster.id(0, "m2").await? };
+        eventually("alarm", async || {
+            let alarms =
+                cluster.client(1).await?.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
+            ensure!(alarms == [pb::AlarmMember { member_id, alarm: pb::AlarmType::Corrupt.into() }], "{alarms:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+fn slow_disk(cluster: &Growing, n: usize, delay: Duration) -> Option<SlowDisk> {
+    let server = cluster.members[n].server.as_ref().expect("it runs");
+    SlowDisk::of(server, delay).inspect_err(|why| skip(&format!("no strace that may attach ({why:#})"))).ok()
+}
+
+/// How soon, and what clients feel: `make availability`.
+#[tokio::test]
+async fn a_leader_with_a_slow_disk_hands_over() -> Result<()> {
+    let cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let (slow, writers) = (cluster.leader().await?, Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(20)));
+    let Some(_disk) = slow_disk(&cluster, slow, Duration::from_millis(500)) else { return Ok(()) };
+    reaches(&cluster, slow, "conclave_slow_disk_hand_overs_total", 1.0).await?;
+    eventually("other leader", async || (cluster.leader().await? != slow).then_some(()).context("the same")).await?;
+    writers.more(100).await?;
+    writers.stop()?.check(&cluster.urls()[(slow + 1) % 3], "w/").await
+}
+
+/// The disk is slow, so the room stays taken for long.
+#[tokio::test]
+async fn a_flood_leaves_room_for_others_and_for_what_is_urgent() -> Result<()> {
+    let cluster = Growing::begin(Kind::Conclave, &["--max-writes=10"])?;
+    let (flood, mut other) = (cluster.client(0).await?, cluster.client(0).await?);
+    other.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
+    let Some(disk) = slow_disk(&cluster, 0, Duration::from_secs(60)) else { return Ok(()) };
+    let mut puts = tokio::task::JoinSet::new();
+    for (client, refusals) in [(&flood, 12), (&other, 18)] {
+        for client in std::iter::repeat_n(client.clone(), 20) {
+            puts.spawn(async move { put(&client, "a", 1, 0).await });
+        }
+        for _ in 0..refusals {
+            let answer = puts.join_next().await.context("an answer")??;
+            ensure!(format!("{answer:?}").contains("too many requests"), "{answer:?}");
+        }
+    }
+    ensure!(other.keep_alive(7).await?.ttl > 0);
+    let revoked = tokio::spawn(async move { other.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await });
+    reaches(&cluster, 0, "etcd_server_proposals_pending", 11.0).await?;
+    drop(disk);
+    revoked.await??;
+    puts.join_all().await.into_iter().try_for_each(|put| put.map(drop))
+}

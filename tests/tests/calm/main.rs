@@ -1,0 +1,76 @@
+//! Data that moves, and data that goes bad: in and out of etcd, mirrors, points in time, members that heal, disks that are slow.
+
+mod integrity;
+mod migration;
+mod mirror;
+mod point_in_time;
+
+use std::{path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
+use conclave_tests::{
+    client::Client,
+    process::{Ended, Kind, Options, Server, conclavectl, peers, run_to_end},
+};
+
+/// A line for conclavectl, etcdctl or etcdutl, typed in a folder.
+fn typed(folder: &Path, line: &str) -> Result<Ended> {
+    let (program, arguments) = line.split_once(' ').context("a line")?;
+    let mut command = Command::new(if program == "conclavectl" { conclavectl()? } else { peers()?.join(program) });
+    command.args(arguments.split_whitespace()).current_dir(folder);
+    run_to_end(command)
+}
+
+fn done(folder: &Path, line: &str) -> Result<String> {
+    let ended = typed(folder, line)?;
+    ensure!(ended.status.success(), "{line}: {ended:?}");
+    Ok(ended.stdout)
+}
+
+/// It says why, and leaves nothing in the folder.
+fn refused(folder: &Path, line: &str, why: &str) -> Result<()> {
+    let before = folder.read_dir()?.count();
+    let ended = typed(folder, line)?;
+    ensure!(!ended.status.success() && ended.stderr.contains(why), "{line}: not {why:?}: {ended:?}");
+    ensure!(folder.read_dir()?.count() == before, "{line} left something");
+    Ok(())
+}
+
+async fn serve(kind: Kind, data: &Path) -> Result<(Server, Client)> {
+    let flags = conclave_tests::differential::FLAGS.map(String::from).into();
+    let server = Server::start(kind, &Options { data_dir: Some(data.to_owned()), flags, ..Options::default() })?;
+    let client = Client::connect(&server.url()).await?;
+    Ok((server, client))
+}
+
+/// Returns the revision.
+async fn put(client: &Client, key: impl Into<String>, value: impl ToString, lease: i64) -> Result<i64> {
+    let put = pb::PutRequest { key: key.into().into(), value: value.to_string().into(), lease, ..Default::default() };
+    Ok(client.kv.clone().put(put).await?.into_inner().header.context("a header")?.revision)
+}
+
+/// With the revision that the store has now.
+async fn everything(client: &Client, revision: i64) -> Result<(i64, Vec<KeyValue>)> {
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
+    let all = client.kv.clone().range(all).await?.into_inner();
+    Ok((all.header.context("a header")?.revision, all.kvs))
+}
+
+async fn compact(client: &Client, revision: i64) -> Result<()> {
+    client.kv.clone().compact(pb::CompactionRequest { revision, physical: true }).await?;
+    Ok(())
+}
+
+/// A hundred keys in each revision, out of their order.
+async fn fill(client: &Client, prefix: &str, keys: usize, lease: i64) -> Result<()> {
+    for first in (0..keys).step_by(100) {
+        let success = (first..first + 100).map(|n| {
+            let (key, value) = (format!("{prefix}{:06}", n * 7_919 % keys).into(), format!("{n:0100}").into());
+            let put = pb::PutRequest { key, value, lease, ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        });
+        client.kv.clone().txn(pb::TxnRequest { success: success.collect(), ..Default::default() }).await?;
+    }
+    Ok(())
+}

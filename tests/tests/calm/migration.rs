@@ -1,0 +1,178 @@
+//! From the real etcd and back to it, by the tools that people have.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::etcdserverpb as pb;
+use conclave_tests::{
+    chaos::watchers,
+    client::Client,
+    cluster::{Cluster, agree},
+    differential::{Config, run},
+    process::{Kind, Server},
+};
+
+use super::{compact, done, everything, fill, put, refused, serve};
+
+/// Out of the way of the script's.
+const LEASE: i64 = 1_000;
+
+fn root(folder: &Path, server: &Server, line: &str) -> Result<String> {
+    done(folder, &format!("etcdctl --endpoints={} --user=root:secret {line}", server.client))
+}
+
+/// Keys, history with a compaction at a deletion, leases, users.
+async fn live(folder: &Path, (server, client): &(Server, Client), keys: usize) -> Result<()> {
+    // They are listed in the order in which they end.
+    for (id, ttl) in [(LEASE, 1_000_000), (-LEASE, 2_000_000), (LEASE + 1, 3_000_000)] {
+        client.lease.clone().lease_grant(pb::LeaseGrantRequest { id, ttl }).await?;
+    }
+    fill(client, "/bulk/", keys, 0).await?;
+    fill(client, "/bulk/", 1_000, LEASE).await?;
+    root(folder, server, "del /bulk/0001 --prefix")?;
+    compact(client, put(client, "/large", "x".repeat(1 << 20), -LEASE).await? - 1).await?;
+    for _ in 0..10 {
+        fill(client, "/bulk/", 300, LEASE + 1).await?;
+    }
+    client.lease.clone().lease_revoke(pb::LeaseRevokeRequest { id: LEASE + 1 }).await?;
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add alice:wonder",
+        "user add machine --no-password",
+        "role add reader",
+        "role grant-permission reader read /bulk/ --prefix",
+        "user grant-role alice reader",
+    ] {
+        root(folder, server, line)?;
+    }
+    Ok(())
+}
+
+/// All that a server holds, which has authentication on; it is off afterwards.
+async fn answers(folder: &Path, (server, client): &(Server, Client)) -> Result<impl PartialEq + use<>> {
+    let alice = format!("etcdctl --endpoints={} --user=alice:wonder", server.client);
+    refused(folder, &format!("{alice} put /bulk/1 x"), "permission denied")?;
+    let mut said = done(folder, &format!("{alice} get /bulk/000999"))?;
+    for line in ["auth status", "user list", "user get alice --detail", "auth disable"] {
+        said += &root(folder, server, line)?;
+    }
+    let hash = client.maintenance.clone().hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();
+    let (first, last, mut leases) = (hash.compact_revision, hash.hash_revision, Vec::new());
+    for id in (-LEASE..=LEASE + 1).filter(|id| id.abs() < 20 || id.abs() >= LEASE) {
+        let mut left =
+            client.lease.clone().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
+        left.keys.sort();
+        leases.push((left.granted_ttl, left.keys));
+    }
+    println!("{}: revisions {first} to {last}, hashkv {}", server.kind.name(), hash.hash);
+    let past = [
+        everything(client, first).await?,
+        everything(client, first.midpoint(last)).await?,
+        everything(client, 0).await?,
+    ];
+    Ok((said, hash.hash, first, leases, past, watchers::everything(&server.url(), first, last).await?))
+}
+
+/// Saves by etcdctl, makes a server of the other kind of it, and compares.
+async fn cross(folder: &Path, from: &(Server, Client), name: &str) -> Result<(Server, Client)> {
+    root(folder, &from.0, "auth enable")?;
+    root(folder, &from.0, &format!("snapshot save {name}.db"))?;
+    for format in ["simple", "json", "fields"] {
+        let status = |tool| done(folder, &format!("{tool} snapshot status {name}.db -w {format}"));
+        assert_eq!(status("etcdutl")?, status("conclavectl")?);
+    }
+    let (kind, tool) = match from.0.kind {
+        Kind::Etcd => (Kind::Conclave, "conclavectl import etcd-snapshot"),
+        Kind::Conclave => (Kind::Etcd, "etcdutl snapshot restore"),
+    };
+    done(folder, &format!("{tool} {name}.db --data-dir={name}"))?;
+    let to = serve(kind, &folder.join(name)).await?;
+    ensure!(answers(folder, from).await? == answers(folder, &to).await?, "{name}: the two hold different things");
+    Ok(to)
+}
+
+async fn there_and_back(keys: usize, ops: u64) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let folder = folder.path();
+    let etcd = serve(Kind::Etcd, &folder.join("first")).await?;
+    live(folder, &etcd, keys).await?;
+    let ours = cross(folder, &etcd, "in").await?;
+    // Before any script, which soon deletes everything.
+    let back = cross(folder, &ours, "out").await?;
+    let again = cross(folder, &back, "in-again").await?;
+    for (seed, (first, second)) in (1..).zip([(&etcd, &ours), (&back, &again)]) {
+        run(&Config { urls: [first.0.url(), second.0.url()], seed, ops, mutation: None, complete: false }).await?;
+    }
+    cross(folder, &ours, "out-after-the-script").await?;
+    // etcd has written in our trees, and they are still trees.
+    root(folder, &back.0, "snapshot save used.db")?;
+    done(folder, "etcdutl snapshot status used.db").map(drop)
+}
+
+#[tokio::test]
+async fn in_and_out() -> Result<()> {
+    there_and_back(3_000, 1_000).await
+}
+
+#[tokio::test]
+#[ignore = "long: 100,000 keys, five times"]
+async fn in_and_out_with_100_000_keys() -> Result<()> {
+    there_and_back(100_000, 5_000).await
+}
+
+/// As `docs/migration.md` has it: all stop, one member's database is imported everywhere, all start with the flags they had.
+#[tokio::test]
+async fn three_members_move_with_one_restart() -> Result<()> {
+    let (folder, mut cluster) = (tempfile::tempdir()?, Cluster::start(Kind::Etcd, 3, 1)?);
+    done(folder.path(), &format!("etcdctl --endpoints={} put a 1", cluster.members[0].client))?;
+    let before = cluster.agree().await?;
+    let import = format!("conclavectl import etcd-snapshot {}/member/snap/db", cluster.members[0].data_dir.display());
+    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "an etcd runs on it")?;
+    let mut first = cluster.members[0].server.take().context("it runs")?;
+    tokio::task::spawn_blocking(move || first.stop()).await??;
+    refused(folder.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
+    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must say")?;
+    for member in &mut cluster.members {
+        done(folder.path(), &format!("{import} --skip-hash-check --data-dir={0} --name={0}", member.name))?;
+        (member.server, member.data_dir) = (None, folder.path().join(&member.name));
+    }
+    cluster.kind = Kind::Conclave;
+    cluster.start_members(&[0, 1, 2])?;
+    ensure!(put(&Client::connect(&cluster.urls()[2]).await?, "a", 2, 0).await? == before + 1);
+    cluster.agree().await.map(drop)
+}
+
+#[tokio::test]
+async fn etcd_starts_from_a_backup_and_bad_files_are_refused() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let folder = folder.path();
+    let (mut ours, client) = serve(Kind::Conclave, &folder.join("first")).await?;
+    fill(&client, "k", 500, 0).await?;
+    done(folder, &format!("conclavectl --endpoints={} backup create --to=.", ours.client))?;
+    done(folder, "conclavectl backup restore --from=. --bump-revision=0 --data-dir=restored")?;
+    done(folder, "conclavectl export etcd-snapshot sound --data-dir=restored")?;
+    done(folder, "etcdutl snapshot restore sound --data-dir=etcd")?;
+    let (etcd, _) = serve(Kind::Etcd, &folder.join("etcd")).await?;
+    ensure!(agree(&[ours.url(), etcd.url()]).await? == 6);
+
+    done(folder, "etcdutl snapshot restore sound --data-dir=bumped --bump-revision=100 --mark-compacted")?;
+    let said = done(folder, "conclavectl import etcd-snapshot bumped/member/snap/db --skip-hash-check --data-dir=b")?;
+    ensure!(said.contains("500 keys") && said.contains("revision 106,"), "{said}");
+
+    refused(folder, "conclavectl export etcd-snapshot no --data-dir=first", "in use")?;
+    ours.kill()?;
+    refused(folder, "conclavectl export etcd-snapshot no --data-dir=first", "may have been acknowledged")?;
+    let sound = fs::read(folder.join("sound"))?;
+    let mut altered = sound.clone();
+    altered[sound.len() / 2] ^= 1;
+    for (bytes, why) in [
+        (&altered[..], "altered"),
+        (&sound[..sound.len() - 512], "ends too early"),
+        (&sound[8_192..], "no file of etcd"),
+    ] {
+        fs::write(folder.join("bad"), bytes)?;
+        refused(folder, "conclavectl import etcd-snapshot bad --data-dir=no", why)?;
+    }
+    Ok(())
+}

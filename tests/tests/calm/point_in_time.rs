@@ -1,0 +1,178 @@
+//! Backups with increments behind them: any revision and any time comes back exactly, or is refused.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use chrono::{TimeDelta, Utc};
+use conclave_proto::etcdserverpb as pb;
+use conclave_tests::{
+    client::{Client, PATIENCE},
+    cluster::{Cluster, eventually},
+    etcdctl::{Bare, Followed},
+    process::{Kind, conclavectl},
+};
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::{done, everything, put, refused, serve};
+
+const FROM: &str = "--from=place --encryption-key-file=key";
+const CANARY: &str = "what nobody else may read";
+
+fn prepare() -> Result<tempfile::TempDir> {
+    let folder = tempfile::tempdir()?;
+    fs::create_dir(folder.path().join("place"))?;
+    fs::write(folder.path().join("key"), "A".repeat(43) + "=\n")?;
+    Ok(folder)
+}
+
+fn run(folder: &Path, cluster: &Cluster, more: &str) -> Result<Followed> {
+    let (at, endpoints) = (folder.display(), cluster.urls().join(","));
+    let line = format!(
+        "--endpoints={endpoints} backup run --to={at}/place --encryption-key-file={at}/key --increments-every=1s \
+         --status-file={at}/status {more}"
+    );
+    Bare::new(cluster.members[0].client).by(conclavectl()?).follow(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+fn files(folder: &Path, below: &str) -> Result<Vec<PathBuf>> {
+    let mut all: Vec<_> =
+        folder.join(below).read_dir()?.flatten().map(|file| file.path()).filter(|path| path.is_file()).collect();
+    all.sort();
+    Ok(all)
+}
+
+/// Waits until the status file names a later second than this one.
+async fn goes_on(folder: &Path, what: &str) -> Result<()> {
+    let (now, name) = (Utc::now().timestamp(), format!("conclave_backup_{what}_timestamp_seconds "));
+    eventually(what, async || {
+        let status = fs::read_to_string(folder.join("status"))?;
+        ensure!(status.lines().find_map(|line| line.strip_prefix(&name)).context("its line")?.parse::<i64>()? > now);
+        Ok(())
+    })
+    .await
+}
+
+async fn write(client: &Client, count: usize) -> Result<()> {
+    let puts = stream::iter(0..count).map(|n| put(client, format!("k{}", n % 700), format!("{CANARY} {n}"), 0));
+    puts.buffer_unordered(50).try_for_each(async |_| Ok(())).await
+}
+
+/// What is restored is what the cluster had at the revision, and ends there. Returns its leases and roles.
+async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64) -> Result<(usize, usize)> {
+    let _ = fs::remove_dir_all(folder.join("data"));
+    done(folder, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
+    let (_server, mut client) = serve(Kind::Conclave, &folder.join("data")).await?;
+    let found = everything(&client, 0).await?;
+    ensure!(found == (revision, everything(cluster, revision).await?.1), "{point}: {} is not {revision}", found.0);
+    let leases = client.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases.len();
+    Ok((leases, client.auth.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles.len()))
+}
+
+#[tokio::test]
+async fn the_middle_of_10_000_writes() -> Result<()> {
+    let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 3, Vec::new())?);
+    let (folder, mut client) = (folder.path(), Client::connect(&cluster.urls()[2]).await?);
+    let first = put(&client, "before", CANARY, 0).await?;
+    let running = run(folder, &cluster, "")?;
+    let name = running.lines.recv_timeout(PATIENCE)?.split(' ').nth(1).context("its name")?.to_owned();
+    write(&client, 2_500).await?;
+    goes_on(folder, "increments").await?;
+    // Neither its own death nor that of the member that it asks breaks the chain.
+    drop(running);
+    write(&client, 2_500).await?;
+    let running = run(folder, &cluster, "")?;
+    client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
+    let middle = put(&client, "leased", "", 7).await?;
+    client.auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await?;
+    let then = Utc::now();
+    goes_on(folder, "increments").await?;
+    cluster.kill(0)?;
+    cluster.leader().await?;
+    let all = client.cluster.member_list(pb::MemberListRequest::default()).await?.into_inner().members;
+    let id = all.iter().find(|member| member.name == cluster.members[0].name).context("the first")?.id;
+    eventually("removal", async || Ok(client.cluster.clone().member_remove(pb::MemberRemoveRequest { id }).await?))
+        .await?;
+    client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await?;
+    write(&client, 5_000).await?;
+    ensure!(running.stop()? == Some(0) && files(folder, "place")?.len() == 2, "one backup");
+
+    assert_eq!(comes_back(folder, &name, &client, first).await?, (0, 0));
+    assert_eq!(comes_back(folder, "--to-revision=1234", &client, 1_234).await?, (0, 0));
+    assert_eq!(comes_back(folder, &format!("--to-revision={middle}"), &client, middle).await?, (1, 0));
+    assert_eq!(comes_back(folder, &format!("--to-time={then:?}"), &client, middle).await?, (1, 1));
+    assert_eq!(comes_back(folder, "", &client, middle + 5_001).await?, (0, 1));
+    ensure!(done(folder, "conclavectl backup list --from=place")?.contains(&format!("to {}", middle + 5_001)));
+    nothing_else_comes_back(folder)
+}
+
+fn nothing_else_comes_back(folder: &Path) -> Result<()> {
+    let increments = files(folder, "place/increments")?;
+    for file in files(folder, "place")?.iter().chain(&increments) {
+        ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains(CANARY), "{file:?} can be read");
+    }
+    let restore = |more: &str, why| refused(folder, &format!("conclavectl backup restore --data-dir=no {more}"), why);
+    fs::write(folder.join("other"), "E".repeat(43) + "=")?;
+    restore("--from=place", "is encrypted")?;
+    restore("--from=place --encryption-key-file=other", "a key that")?;
+    restore("--from=place --encryption-key-file=status", "32 bytes")?;
+    restore(&format!("{FROM} --to-revision=1"), "early enough")?;
+    restore(&format!("{FROM} --to-revision=99999"), "ends at revision")?;
+    restore(&format!("{FROM} --to-time={:?}", Utc::now() + TimeDelta::hours(1)), "ends at revision")?;
+    done(folder, &format!("conclavectl backup verify {FROM}"))?;
+    let victim = &increments[increments.len() - 2];
+    let (mut altered, another) = (fs::read(victim)?, fs::read(&increments[0])?);
+    let cut = altered[..altered.len() - 1].to_vec();
+    altered[60] ^= 1;
+    for (bytes, why) in
+        [(Some(altered), "altered"), (Some(cut), "cut"), (Some(another), "another one"), (None, "is missing")]
+    {
+        bytes.map_or_else(|| fs::remove_file(victim), |bytes| fs::write(victim, bytes))?;
+        restore(FROM, why)?;
+        refused(folder, &format!("conclavectl backup verify {FROM}"), why)?;
+    }
+    Ok(())
+}
+
+/// It has the same id, and its log has an entry where the chain ends.
+#[tokio::test]
+async fn a_cluster_that_is_founded_again_gets_a_chain_of_its_own() -> Result<()> {
+    let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    for writes in [10, 100] {
+        let client = Client::connect(&cluster.urls()[0]).await?;
+        write(&client, writes).await?;
+        let running = run(folder.path(), &cluster, "")?;
+        running.lines.recv_timeout(PATIENCE).context("a backup")?;
+        let last = put(&client, "last", writes, 0).await?;
+        ensure!(running.stop()? == Some(0));
+        comes_back(folder.path(), "", &client, last).await?;
+        cluster.kill(0)?;
+        fs::remove_dir_all(&cluster.members[0].data_dir)?;
+        cluster.start_members(&[0])?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn backups_are_tried_and_increments_go_with_them() -> Result<()> {
+    let (folder, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    let (folder, client) = (folder.path(), Client::connect(&cluster.urls()[0]).await?);
+    let running =
+        run(folder, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", folder.display()))?;
+    running.lines.recv_timeout(PATIENCE)?;
+    let oldest = files(folder, "place/increments")?.remove(0);
+    eventually("end of the first increment", async || {
+        write(&client, 5).await?;
+        ensure!(!oldest.exists());
+        Ok(())
+    })
+    .await?;
+    goes_on(folder, "last_trial").await?;
+    let last = put(&client, "last", 1, 0).await?;
+    running.stop()?;
+    let said = done(folder, &format!("conclavectl backup verify {FROM} --all --trial-in=."))?;
+    ensure!(said.matches(&format!("on trial: revision {last}, 6 keys")).count() >= 2, "{said}");
+    Ok(())
+}
