@@ -86,6 +86,7 @@ tests:
         values: 1x60
       - series: 'conclave_tls_certificate_not_after_seconds{namespace="trial", cluster="orders", pod="orders-0", door="client"}'
         values: 176400x120
+      - {series: 'conclave_data_damaged{namespace="trial", cluster="orders", pod="orders-0"}', values: 1x60}
     alert_rule_test:
       - eval_time: 1h
         alertname: ConclaveLeaderChanges
@@ -143,6 +144,14 @@ tests:
               summary: A member of trial/orders has other data than the others
               description: It is b2. What clients read of it may be wrong.
               runbook_url: https://wiki.example.com/conclave#conclavemembercorrupt
+      - eval_time: 1h
+        alertname: ConclaveMemberDamaged
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: trial, cluster: orders, pod: orders-0}
+            exp_annotations:
+              summary: A file of trial/orders-0 is damaged
+              description: It has not healed by itself.
+              runbook_url: https://wiki.example.com/conclave#conclavememberdamaged
       - eval_time: 1h
         alertname: ConclaveCertificateEnds
         exp_alerts:

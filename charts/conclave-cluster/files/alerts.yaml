@@ -91,6 +91,14 @@ rules:
     annotations:
       summary: A member of $namespace/$cluster has other data than the others
       description: It is {{ $labels.server_id }}. What clients read of it may be wrong.
+  - alert: ConclaveMemberDamaged
+    expr: |
+      max by (namespace, cluster, pod) (conclave_data_damaged{namespace="$namespace", cluster="$cluster"}) == 1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: A file of $namespace/{{ $labels.pod }} is damaged
+      description: It has not healed by itself.
   - alert: ConclaveCertificateEnds
     expr: |
       min by (namespace, cluster, pod, door)

@@ -44,11 +44,23 @@ impl Pulse {
             writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").expect("a string takes all");
         };
         for (name, help, time) in [
-            ("last_success", "When the newest backup was begun; 0: there is none.", self.last_success),
-            ("increments", "Up to when increments have everything; 0: none are stored.", self.shipped),
-            ("last_trial", "When a backup was restored on trial; 0: not by this process.", self.rehearsed),
+            (
+                "last_success_timestamp_seconds",
+                "When the newest backup was begun; 0: there is none.",
+                self.last_success,
+            ),
+            (
+                "increments_timestamp_seconds",
+                "Up to when increments have everything; 0: none are stored.",
+                self.shipped,
+            ),
+            (
+                "last_trial_timestamp_seconds",
+                "When a backup was restored on trial; 0: not by this process.",
+                self.rehearsed,
+            ),
         ] {
-            gauge(&format!("{name}_timestamp_seconds"), help, time.map_or(0, |time| time.timestamp()).to_string());
+            gauge(name, help, time.map_or(0, |time| time.timestamp()).to_string());
         }
         gauge("last_success_revision", "Revision of the newest backup.", self.revision.to_string());
         gauge("last_success_bytes", "Size of the newest backup.", self.bytes.to_string());
