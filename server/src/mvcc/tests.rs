@@ -504,6 +504,7 @@ fn equals_the_model_after_it_was_retold() {
     for seed in 0..40 {
         let mut world = World::new(Engine::memory(), seed);
         (0..60).for_each(|_| world.step());
+        world.revision(&[Op::Put(b"b".to_vec(), Vec::new(), 0)]);
         // Of a key that it changed twice, etcd's list has only what the compacted revision left.
         world.revision(&[if seed % 2 == 0 {
             Op::Put(b"a".to_vec(), Vec::new(), 0)
