@@ -135,6 +135,11 @@ impl Cache {
         Listing { kvs: copy.kvs.values().cloned().collect(), revision: copy.revision }
     }
 
+    /// False when it has failed, and grows old.
+    pub(crate) fn follows(&self) -> bool {
+        locked(&self.shared.copy).failed.is_none()
+    }
+
     /// The revision that it is a copy of.
     #[must_use]
     pub fn revision(&self) -> i64 {

@@ -1,5 +1,8 @@
 //! What can come of a call that did not do what was asked.
 
+use std::{fmt::Display, time::Duration};
+
+use conclave_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
 /// Why there is no answer, or not the one that was hoped for. Its text says what to do where that is known.
@@ -42,9 +45,46 @@ pub enum Error {
     Invalid(String),
     #[error("there is no such version: it was never written, or is not kept any more")]
     NoVersion,
+    /// Nothing was written.
+    #[error("{0}")]
+    BadArgument(String),
+    #[error("there is no {0}")]
+    NoSuch(String),
+    /// It is left as it is.
+    #[error("the key {key:?} is not as this recipe writes it ({why}): choose another name, or mend the key")]
+    Foreign { key: String, why: String },
+    /// Nothing was added.
+    #[error("it is full: there is room for {most}, until some are finished or discarded")]
+    Full { most: u32 },
+    /// A job, a shard or a partition.
+    #[error("somebody else may have it by now: stop working on it")]
+    Fenced,
+    /// Nothing was written.
+    #[error("others came between a hundred times: try later, or with larger batches")]
+    Contended,
+    #[error("records of partition {partition} were dropped before they were read: seek to {first} to go on")]
+    Trimmed { partition: u32, first: u64 },
+    #[error("the rate is used up: try again in {retry_in:?}")]
+    Limited { retry_in: Duration },
+    /// A transaction or a saga. It stays in the log, and each recovery tries again.
+    #[error("{id} is blocked: {why}")]
+    Blocked { id: String, why: String },
+    /// After [`time_out`](crate::commit::time_out) in a partition, or if a participant lost its data. It stays in the log.
+    #[error("{id} ended otherwise at {participant} than in the log: a person must mend the data")]
+    Split { id: String, participant: String },
 }
 
 impl Error {
+    /// Whether it says only that the cluster was away or busy, so that it is worth going on. A write that ends so may have been done.
+    #[must_use]
+    pub fn is_passing(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Deadline | Self::Unknown(_) | Self::Contended)
+    }
+
+    pub(crate) fn foreign(kv: &KeyValue, why: impl Display) -> Self {
+        Self::Foreign { key: String::from_utf8_lossy(&kv.key).into_owned(), why: why.to_string() }
+    }
+
     pub(crate) fn refused(status: &Status) -> Self {
         match (status.code(), status.message()) {
             (Code::FailedPrecondition, "conclave: somebody else has the lock") => Self::Held,

@@ -42,6 +42,14 @@ impl Keys {
     pub fn between(first: impl Into<Bytes>, last: impl Into<Bytes>) -> Self {
         Self { key: first.into(), end: last.into() }
     }
+
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match &self.end[..] {
+            [] => self.key == key,
+            end => self.key <= key && (end == [0] || key < end),
+        }
+    }
 }
 
 /// Keys and values as they were together at one revision.

@@ -27,6 +27,9 @@
 //! | [`Sequence`] | numbers that rise, each told once; without gaps if need be | one write | never |
 //! | [`Config`] | a value that was checked, in memory; a write replaces only what its writer has seen | one watch | [`Config::changed`] |
 //!
+//! Work is handed out by a [`queue`] or a [`topic`], data by [`placement`]. [`Stm`] changes several keys as one step, [`commit`] several
+//! databases. [`Scheduler`], [`RateLimiter`] and [`Flags`] are one cron, one rate and one set of features for all instances.
+//!
 //! [`Client::put_numbered`] makes keys that sort in the order in which they were made, [`Client::register_checked`] has the cluster ask an
 //! instance that cannot say itself that it lives, and [`Options::trace`] makes calls part of the caller's traces.
 //!
@@ -40,6 +43,7 @@ pub mod balance;
 mod barrier;
 mod cache;
 mod call;
+pub mod commit;
 mod config;
 mod counter;
 mod dial;
@@ -47,17 +51,25 @@ mod double_barrier;
 mod election;
 mod endpoint;
 mod error;
+mod flags;
 mod hash;
 mod kv;
 mod latch;
+mod limiter;
 mod line;
 mod lock;
 mod mutexes;
 mod numbered;
 mod options;
+pub mod placement;
+pub mod queue;
+mod scheduler;
 mod sequence;
 mod service;
 mod session;
+mod stm;
+pub mod store;
+pub mod topic;
 mod txn;
 mod watch;
 
@@ -78,16 +90,20 @@ pub use double_barrier::{DoubleBarrier, Entered};
 pub use election::{Election, Leader, Observer};
 pub use endpoint::{Encryption, Endpoint, Place};
 pub use error::Error;
+pub use flags::{Flag, Flags, Ramp};
 pub use kv::{Keys, Listing};
 pub use latch::Latch;
+pub use limiter::{Rate, RateLimiter};
 pub use lock::{Guard, Mutex, RwLock, Semaphore};
 pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
+pub use scheduler::{Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{
     BadRecord, Channel, ChannelOptions, Check, Discovery, Found, Record, Registration, Rejected, Repeatable,
 };
 pub use session::{Pulse, Session, SessionOptions, State};
+pub use stm::{Isolation, Stm};
 pub use watch::{Changes, Watcher};
 
 use call::Link;

@@ -11,7 +11,11 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 
-use crate::{Client, Error, Keys, call::Repeat};
+use crate::{
+    Client, Error, Keys,
+    call::Repeat,
+    store::{MAX_BATCH, require},
+};
 
 /// True if the key was written last at this revision; at 0, if it is not there.
 pub(crate) fn written_at(key: impl Into<Bytes>, revision: i64) -> Compare {
@@ -29,28 +33,62 @@ pub(crate) fn is_there(keys: Keys) -> Compare {
 
 /// About when the key was made; at 0 it is not there.
 pub(crate) fn created(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
-    Compare {
-        result: result.into(),
-        target: CompareTarget::Create.into(),
-        key: key.clone(),
-        range_end: Bytes::new(),
-        target_union: Some(TargetUnion::CreateRevision(revision)),
-    }
+    compare(Keys::one(key.clone()), result, CompareTarget::Create, TargetUnion::CreateRevision(revision))
+}
+
+/// True if the key was written no more often than so.
+pub(crate) fn written_at_most(key: Bytes, times: i64) -> Compare {
+    compare(Keys::one(key), CompareResult::Less, CompareTarget::Version, TargetUnion::Version(times + 1))
+}
+
+pub(crate) fn has_value(key: Bytes, value: impl Into<Bytes>) -> Compare {
+    compare(Keys::one(key), CompareResult::Equal, CompareTarget::Value, TargetUnion::Value(value.into()))
 }
 
 fn modified(keys: Keys, result: CompareResult, revision: i64) -> Compare {
+    compare(keys, result, CompareTarget::Mod, TargetUnion::ModRevision(revision))
+}
+
+fn compare(keys: Keys, result: CompareResult, target: CompareTarget, with: TargetUnion) -> Compare {
     Compare {
         result: result.into(),
-        target: CompareTarget::Mod.into(),
+        target: target.into(),
         key: keys.key,
         range_end: keys.end,
-        target_union: Some(TargetUnion::ModRevision(revision)),
+        target_union: Some(with),
     }
 }
 
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
-    let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    put_on(0, key, value)
+}
+
+pub(crate) fn put_on(lease: i64, key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
+    let put = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
     RequestOp { request: Some(Request::RequestPut(put)) }
+}
+
+/// A put, or a deletion.
+pub(crate) fn set(key: Bytes, value: Option<Bytes>) -> RequestOp {
+    match value {
+        Some(value) => put(key, value),
+        None => delete(Keys::one(key)),
+    }
+}
+
+/// A part of a transaction with conditions of its own. Servers count it as one operation.
+pub(crate) fn when(compare: Vec<Compare>, success: Vec<RequestOp>) -> RequestOp {
+    RequestOp { request: Some(Request::RequestTxn(TxnRequest { compare, success, failure: Vec::new() })) }
+}
+
+/// Deletes a key and does these, if it stands as it was read.
+pub(crate) fn instead_of(kv: &KeyValue, mut writes: Vec<RequestOp>) -> RequestOp {
+    writes.push(delete(Keys::one(kv.key.clone())));
+    when(vec![written_at(kv.key.clone(), kv.mod_revision)], writes)
+}
+
+pub(crate) fn check_batch(size: usize) -> Result<(), Error> {
+    require((1..=MAX_BATCH).contains(&size), "a batch has 1 to 64")
 }
 
 pub(crate) fn delete(keys: Keys) -> RequestOp {
@@ -59,7 +97,16 @@ pub(crate) fn delete(keys: Keys) -> RequestOp {
 }
 
 pub(crate) fn read(keys: Keys) -> RequestOp {
-    let read = RangeRequest { key: keys.key, range_end: keys.end, ..Default::default() };
+    first(keys, 0)
+}
+
+/// At 0, as it is now.
+pub(crate) fn read_at(key: Bytes, revision: i64) -> RequestOp {
+    RequestOp { request: Some(Request::RequestRange(RangeRequest { key, revision, ..Default::default() })) }
+}
+
+pub(crate) fn first(keys: Keys, most: usize) -> RequestOp {
+    let read = RangeRequest { key: keys.key, range_end: keys.end, limit: most as i64, ..Default::default() };
     RequestOp { request: Some(Request::RequestRange(read)) }
 }
 

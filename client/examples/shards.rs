@@ -1,0 +1,43 @@
+//! Eight counters, each kept in the memory of one instance. Start more, and shards move; kill one, and the others count on.
+//!
+//! ```sh
+//! cargo run -p conclave-client --example shards -- anna &
+//! cargo run -p conclave-client --example shards -- bert
+//! ```
+
+use std::{env, time::Duration};
+
+use conclave_client::{
+    Client, Error, Options, Session, SessionOptions,
+    placement::{Assigner, Shard},
+};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Error> {
+    let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
+    let name = env::args().nth(1).unwrap_or_else(|| std::process::id().to_string());
+    let session = Session::begin(&client, SessionOptions::default()).await?;
+    let mut member = Assigner::declare(&client, "examples/shards", 8).await?.join(&session, &name, 1).await?;
+    loop {
+        // Those that are revoked have nothing to save, and end at their next write.
+        for shard in member.next().await?.gained {
+            let client = client.clone();
+            tokio::spawn(async move { while count(&client, &shard).await.is_err_and(|error| error.is_passing()) {} });
+        }
+        eprintln!("{name} has {:?}", member.shards().map(Shard::number).collect::<Vec<_>>());
+    }
+}
+
+async fn count(client: &Client, shard: &Shard) -> Result<(), Error> {
+    let key = format!("examples/counts/{}", shard.number());
+    // Read once: from here on nobody else can write it.
+    let mut count: u64 =
+        client.get(key.clone()).await?.and_then(|kv| str::from_utf8(&kv.value).ok()?.parse().ok()).unwrap_or(0);
+    loop {
+        // A visitor comes.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        count += 1;
+        shard.put(key.clone(), count.to_string()).await?;
+        println!("shard {} counts {count}", shard.number());
+    }
+}

@@ -1,0 +1,227 @@
+//! Steps that are all done, or undone from the last to the first (Garcia-Molina and Salem, *Sagas*, 1987).
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    Recovered, Unfinished, brief,
+    journal::{Entry, Found, Journal},
+};
+use crate::{
+    Error,
+    store::{BoxFuture, Home, Lease, MAX_BATCH, Store, before, encode, millis, require},
+};
+
+const RECIPE: &str = "saga";
+/// So that the outputs of all steps fit into one request.
+const MAX_OUTPUT_BYTES: usize = 16 << 10;
+
+#[derive(Clone, Copy, Debug)]
+pub struct SagaOptions {
+    /// Of each step, those in which the process died among them; 5 by default.
+    pub attempts: u32,
+    /// Before the second attempt, doubled for each of the next ten; 100 ms.
+    pub pause: Duration,
+    /// For each attempt; 30 s.
+    pub patience: Duration,
+}
+
+impl Default for SagaOptions {
+    fn default() -> Self {
+        Self { attempts: 5, pause: Duration::from_millis(100), patience: Duration::from_secs(30) }
+    }
+}
+
+/// Why a step was not done.
+#[derive(Clone, Debug)]
+pub enum Setback {
+    /// Another attempt may do.
+    Passing(String),
+    Final(String),
+}
+
+/// What a step is given.
+#[derive(Debug)]
+pub struct Context<'a> {
+    /// The same in each attempt of this step of this saga, and in its undoing: the idempotency key for the other system.
+    pub key: String,
+    /// Higher for each process that goes on with the saga.
+    pub token: i64,
+    pub input: &'a Value,
+    /// Of the steps that were done.
+    pub outputs: &'a [Value],
+}
+
+/// Both may be called more than once.
+pub trait Step: Send + Sync {
+    /// Its output, 16 KiB at most, is kept for later steps and for undoing.
+    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, Setback>>;
+
+    /// Also called for the step that failed, of which nobody knows how far it came. A `run` that arrives afterwards must do nothing.
+    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), Setback>>;
+}
+
+/// What the log says of a saga.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Story {
+    pub steps: Vec<String>,
+    pub input: Value,
+    pub outputs: Vec<Value>,
+    /// Why it is undone. None: it goes forward, or is done.
+    pub failure: Option<String>,
+    /// How many steps are still to be undone.
+    pub to_undo: usize,
+    /// Of the present step, and how the last of them ended.
+    pub attempts: u32,
+    pub setback: String,
+}
+
+impl Story {
+    fn step(&self) -> Option<usize> {
+        let step = if self.failure.is_some() { self.to_undo.checked_sub(1)? } else { self.outputs.len() };
+        (step < self.steps.len()).then_some(step)
+    }
+}
+
+/// A kind of saga. Any number of processes may have one of the same name. One that was begun keeps the steps that it had.
+#[derive(Clone)]
+pub struct Saga {
+    journal: Journal,
+    options: SagaOptions,
+    steps: Vec<(String, Arc<dyn Step>)>,
+}
+
+impl Saga {
+    /// All keys below `name/` are its own.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`]; [`Error::Foreign`]; what any call may come to.
+    pub async fn declare(store: &(impl Store + Clone), name: &str, options: SagaOptions) -> Result<Self, Error> {
+        require(options.attempts > 0, "a step needs an attempt")?;
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!({}), None).await?;
+        Ok(Self { journal: Journal(home), options, steps: Vec::new() })
+    }
+
+    /// What is under way or blocked, and why.
+    ///
+    /// # Errors
+    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<Story>>, Error> {
+        let home = Home::new(store, name);
+        home.settings::<Value>(RECIPE).await?;
+        Journal(home).unfinished().await
+    }
+
+    #[must_use]
+    pub fn then(mut self, name: impl Into<String>, step: Arc<dyn Step>) -> Self {
+        self.steps.push((name.into(), step));
+        self
+    }
+
+    /// Runs it until all is done, or undone ([`Story::failure`]). An id that is known goes on where it was.
+    ///
+    /// # Errors
+    /// [`Error::Blocked`] if a step cannot be undone, [`Error::SessionLost`]: it stays for [`recover`](Self::recover).
+    /// [`Error::Held`] if somebody else is at it. [`Error::Full`], [`Error::TooLarge`]: it was not begun.
+    pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<Story, Error> {
+        let steps: Vec<_> = self.steps.iter().map(|(name, _)| name.clone()).collect();
+        let are_distinct = (0..steps.len()).all(|step| !steps[..step].contains(&steps[step]));
+        require(
+            (1..=MAX_BATCH).contains(&steps.len()) && are_distinct,
+            "a saga has 1 to 64 steps, each with a name of its own",
+        )?;
+        self.drive(session, id, Some(Story { steps, input, ..Story::default() })).await
+    }
+
+    /// Goes on with all that nobody drives.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Story>, Error> {
+        let mut all = Vec::new();
+        for id in self.journal.left().await? {
+            all.push((id.clone(), self.drive(session, &id, None).await));
+        }
+        Ok(all)
+    }
+
+    /// As [`TwoPhase::needs_recovery`](super::TwoPhase::needs_recovery).
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; what any call may come to.
+    pub async fn needs_recovery(&self, session: &dyn Lease) -> Result<(), Error> {
+        self.journal.until_left(session).await
+    }
+
+    async fn drive(&self, session: &dyn Lease, id: &str, first: Option<Story>) -> Result<Story, Error> {
+        let (entry, mut story) = match self.journal.take(session, id, first).await? {
+            Found::Finished(story) => return Ok(story),
+            Found::New(entry, story) | Found::Left(entry, story) => (entry, story),
+        };
+        while let Some(step) = story.step() {
+            let outcome = self.attempts(session, &entry, &mut story, step).await?;
+            story.attempts = 0;
+            match (outcome, story.failure.is_some()) {
+                (Some(output), false) => story.outputs.push(output),
+                (Some(_), true) => story.to_undo = step,
+                (None, false) => {
+                    (story.failure, story.to_undo) =
+                        (Some(format!("{}: {}", story.steps[step], story.setback)), step + 1)
+                }
+                (None, true) => {
+                    let blocked =
+                        entry.blocked(format_args!("{} cannot be undone: {}", story.steps[step], story.setback));
+                    return entry.leave(&story).await.and(Err(blocked));
+                }
+            }
+            story.setback.clear();
+        }
+        entry.finish(&story).await?;
+        Ok(story)
+    }
+
+    /// Does or undoes a step; none if that is given up.
+    async fn attempts(
+        &self,
+        session: &dyn Lease,
+        entry: &Entry,
+        story: &mut Story,
+        step: usize,
+    ) -> Result<Option<Value>, Error> {
+        let (store, known) = (&self.journal.0.store, self.steps.iter().find(|(name, _)| *name == story.steps[step]));
+        let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", story.steps[step])))?;
+        while story.attempts < self.options.attempts {
+            if story.attempts > 0 {
+                store.pause(millis(self.options.pause) << (story.attempts - 1).min(10)).await;
+            }
+            // Counted before: a step that kills each process does not do so for ever.
+            (story.attempts, story.setback) = (story.attempts + 1, "it did not come to an end".to_owned());
+            entry.note(story).await?;
+            let key = format!("{}/{name}", entry.name());
+            let context = Context { key, token: entry.token, input: &story.input, outputs: &story.outputs };
+            let attempt = async {
+                if story.failure.is_some() {
+                    step.undo(&context).await.map(|()| Value::Null)
+                } else {
+                    step.run(&context).await
+                }
+            };
+            let attempt = before(store.pause(millis(self.options.patience)), attempt);
+            let (why, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
+                Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),
+                Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),
+                Some(Err(Setback::Final(why))) => (why, true),
+                Some(Err(Setback::Passing(why))) => (why, false),
+                None => continue,
+            };
+            story.setback = brief(&why);
+            if is_final {
+                break;
+            }
+        }
+        Ok(None)
+    }
+}

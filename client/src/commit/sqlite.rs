@@ -1,0 +1,167 @@
+//! A SQLite database as a participant.
+//!
+//! SQLite has no `PREPARE TRANSACTION`, and its locks end with the process. So a prepare runs the statements on trial, takes them back,
+//! and keeps their text; and while one is kept, triggers refuse all other writers. The commit runs them on the very same rows.
+
+use std::{
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params_from_iter, types};
+use serde_json::{Value, json};
+
+use super::{Participant, Stage};
+use crate::{locked, store::BoxFuture};
+
+type Tried<T> = Result<T, Box<dyn std::error::Error>>;
+
+/// `work` is there until the stage is final.
+const SCHEMA: &str = "
+    PRAGMA synchronous = EXTRA;
+    PRAGMA foreign_keys = ON;
+    CREATE TABLE IF NOT EXISTS conclave_transactions_v1 (id TEXT PRIMARY KEY, stage TEXT NOT NULL, work TEXT, ended INTEGER);
+    CREATE INDEX IF NOT EXISTS conclave_transactions_v1_ended ON conclave_transactions_v1 (ended);";
+const IN_DOUBT: &str = "SELECT id FROM conclave_transactions_v1 WHERE ended IS NULL";
+
+/// A database file that takes part in transactions, one at a time. Needs the feature `sqlite`.
+///
+/// Its work is a list of statements, each with its parameters: `[["UPDATE accounts SET balance = balance - ? WHERE name = ?", 5, "anna"]]`.
+/// It votes no if one fails or changes no row. They must do the same when they are run again: no `random()`, no time of day. Between prepare
+/// and commit others read what was before, and their writes fail; changes of the schema and of virtual tables are not held off. Outcomes are
+/// remembered for 30 days.
+#[derive(Clone)]
+pub struct Sqlite(Arc<Mutex<Connection>>);
+
+impl Sqlite {
+    /// # Errors
+    /// If it is no database, or cannot be written.
+    pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
+        let connection = Connection::open(path)?;
+        connection.execute_batch(SCHEMA)?;
+        Ok(Self(Arc::new(Mutex::new(connection))))
+    }
+
+    /// The transaction for which it is locked.
+    ///
+    /// # Errors
+    /// The database's.
+    pub async fn in_doubt(&self) -> Result<Option<String>, String> {
+        self.transact(in_doubt).await
+    }
+
+    async fn transact<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Connection) -> Tried<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let connection = Arc::clone(&self.0);
+        let whole = move || -> Tried<T> {
+            let mut connection = locked(&connection);
+            let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let done = work(&transaction)?;
+            transaction.commit()?;
+            Ok(done)
+        };
+        tokio::task::spawn_blocking(|| whole().map_err(|error| error.to_string()))
+            .await
+            .map_err(|error| error.to_string())?
+    }
+}
+
+impl Participant for Sqlite {
+    fn prepare<'a>(&'a self, id: &'a str, work: &'a Value) -> BoxFuture<'a, Result<(), String>> {
+        let (id, work) = (id.to_owned(), work.to_string());
+        Box::pin(self.transact(move |db| {
+            match (stage(db, &id)?.0, in_doubt(db)?) {
+                (Stage::Aborted, _) => return Err("it was aborted already".into()),
+                (Stage::Begun, Some(other)) => return Err(format!("the database is locked for {other}").into()),
+                (Stage::Begun, None) => {}
+                _ => return Ok(()),
+            }
+            guard_tables(db)?;
+            db.execute_batch("SAVEPOINT trial")?;
+            execute(db, &work)?;
+            // These would be looked at only by the commit.
+            let defers = db.prepare("SELECT 1 FROM sqlite_schema WHERE sql LIKE '%DEFERRED%'")?.exists([])?;
+            if defers && db.prepare("PRAGMA foreign_key_check")?.exists([])? {
+                return Err("FOREIGN KEY constraint failed".into());
+            }
+            db.execute_batch(
+                "ROLLBACK TO trial; DELETE FROM conclave_transactions_v1 WHERE ended < unixepoch('now', '-30 days')",
+            )?;
+            note(db, &id, Stage::Prepared, &work)
+        }))
+    }
+
+    fn advance<'a>(&'a self, id: &'a str, goal: Stage) -> BoxFuture<'a, Result<Stage, String>> {
+        let id = id.to_owned();
+        Box::pin(self.transact(move |db| {
+            let (before, work) = stage(db, &id)?;
+            let after = before.towards(goal);
+            if after != before {
+                note(db, &id, after, &work)?;
+                if after == Stage::Committed {
+                    execute(db, &work)?;
+                }
+            }
+            Ok(after)
+        }))
+    }
+}
+
+fn in_doubt(db: &Connection) -> Tried<Option<String>> {
+    Ok(db.query_row(IN_DOUBT, [], |row| row.get(0)).optional()?)
+}
+
+fn stage(db: &Connection, id: &str) -> Tried<(Stage, String)> {
+    let sql = "SELECT stage, ifnull(work, '') FROM conclave_transactions_v1 WHERE id = ?";
+    let Some((stage, work)) = db.query_row(sql, [id], |row| Ok((row.get(0)?, row.get(1)?))).optional()? else {
+        return Ok(Default::default());
+    };
+    Ok((serde_json::from_value(Value::String(stage))?, work))
+}
+
+fn note(db: &Connection, id: &str, stage: Stage, work: &str) -> Tried<()> {
+    let sql = "REPLACE INTO conclave_transactions_v1 VALUES (?1, ?2, iif(?4, NULL, ?3), iif(?4, unixepoch(), NULL))";
+    Ok(db.execute(sql, (id, json!(stage).as_str(), work, stage.is_final())).map(drop)?)
+}
+
+fn guard_tables(db: &Connection) -> Tried<()> {
+    let sql = "SELECT name FROM pragma_table_list WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name != 'conclave_transactions_v1'";
+    let tables = db.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
+    for table in tables.iter().map(|table| table.replace('"', "\"\"")) {
+        for change in ["INSERT", "UPDATE", "DELETE"] {
+            db.execute_batch(&format!(
+                r#"CREATE TRIGGER IF NOT EXISTS "conclave_{change}_{table}" BEFORE {change} ON "{table}" WHEN EXISTS ({IN_DOUBT})
+                   BEGIN SELECT RAISE(ABORT, 'database is locked for a prepared transaction'); END"#
+            ))?;
+        }
+    }
+    Ok(())
+}
+
+fn execute(db: &Connection, work: &str) -> Tried<()> {
+    for statement in serde_json::from_str::<Vec<Vec<Value>>>(work)? {
+        let [Value::String(sql), parameters @ ..] = &statement[..] else {
+            return Err("a statement must begin with its text".into());
+        };
+        let verb = sql.split_whitespace().next().unwrap_or_default().to_uppercase();
+        if !["INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"].contains(&verb.as_str()) {
+            return Err(format!("only rows may be changed: {sql}").into());
+        }
+        if db.execute(sql, params_from_iter(parameters.iter().map(parameter)))? == 0 {
+            return Err(format!("no row was changed: {sql}").into());
+        }
+    }
+    Ok(())
+}
+
+fn parameter(value: &Value) -> types::Value {
+    match value {
+        Value::Null => types::Value::Null,
+        Value::Bool(truth) => (*truth).into(),
+        Value::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), types::Value::Integer),
+        Value::String(text) => text.clone().into(),
+        Value::Array(_) | Value::Object(_) => value.to_string().into(),
+    }
+}

@@ -1,0 +1,115 @@
+//! One rate for any number of processes.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    Error,
+    store::{Attempts, Home, Store, encode, require},
+};
+
+const RECIPE: &str = "rate-limiter";
+/// When all that was given so far is paid for, in nanoseconds since 1970.
+const PAID: &str = "paid";
+
+/// `permits` in each `per_ms`, of which `burst` may be had at once after a rest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rate {
+    pub permits: u32,
+    pub per_ms: u32,
+    pub burst: u32,
+}
+
+impl Rate {
+    fn checked(self) -> Result<Self, Error> {
+        require(self.permits.min(self.per_ms).min(self.burst) > 0, "permits, time and burst must be above 0")
+            .map(|()| self)
+    }
+
+    /// Until when all is paid for with these, or how many milliseconds they come too early.
+    fn take(self, permits: u32, paid_ns: u128, now_ms: u64) -> Result<u128, u64> {
+        let (each_ns, now_ns) =
+            ((u128::from(self.per_ms) * 1_000_000).div_ceil(self.permits.into()), u128::from(now_ms) * 1_000_000);
+        let next_ns = paid_ns.max(now_ns).saturating_add(each_ns * u128::from(permits));
+        match next_ns.saturating_sub(now_ns + each_ns * u128::from(self.burst)) {
+            0 => Ok(next_ns),
+            early_ns => Err(early_ns.div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)),
+        }
+    }
+}
+
+/// A token bucket in one key (the generic cell rate algorithm of ITU-T I.371).
+///
+/// In any time T no more than `burst` + rate × (T + S) permits are given, where S is how far the clocks of its users are apart. Each
+/// taking costs a read and a write, a refusal a read: at a high rate take many at a time. Waiters have no order.
+#[derive(Clone)]
+pub struct RateLimiter {
+    home: Home,
+    rate: Rate,
+}
+
+impl RateLimiter {
+    /// Makes it, or gives it this rate for those who open it afterwards.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`]; [`Error::Foreign`].
+    pub async fn declare(store: &(impl Store + Clone), name: &str, rate: Rate) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!(rate.checked()?), None).await?;
+        Ok(Self { home, rate })
+    }
+
+    /// # Errors
+    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        Ok(Self { rate: home.settings::<Rate>(RECIPE).await?.checked()?, home })
+    }
+
+    /// # Errors
+    /// [`Error::Limited`]; [`Error::BadArgument`] for more than the burst. After any other the permits may be used up.
+    pub async fn try_acquire(&self, permits: u32) -> Result<(), Error> {
+        require(permits <= self.rate.burst, "more permits than the burst are never given")?;
+        let mut attempts = Attempts::default();
+        loop {
+            let (paid_ns, seen) = self.home.get(PAID).await?;
+            let taken = self.rate.take(permits, paid_ns.unwrap_or(0), self.home.store.wall_ms());
+            let next_ns = taken.map_err(|ms| Error::Limited { retry_in: Duration::from_millis(ms) })?;
+            if self.home.swap(PAID, seen, encode(&next_ns)).await? {
+                return Ok(());
+            }
+            attempts.again(&*self.home.store).await?;
+        }
+    }
+
+    /// Waits for them.
+    ///
+    /// # Errors
+    /// As [`RateLimiter::try_acquire`], but never [`Error::Limited`].
+    pub async fn acquire(&self, permits: u32) -> Result<(), Error> {
+        loop {
+            match self.try_acquire(permits).await {
+                Err(Error::Limited { retry_in }) => self.home.store.pause(crate::store::millis(retry_in)).await,
+                done => return done,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_asks_all_the_time_gets_the_burst_and_the_rate() {
+        let (rate, mut paid_ns, mut given) = (Rate { permits: 4, per_ms: 1_000, burst: 7 }, 0, 0);
+        for now_ms in 5_000..=15_000 {
+            while let Ok(next_ns) = rate.take(1, paid_ns, now_ms) {
+                (paid_ns, given) = (next_ns, given + 1);
+            }
+        }
+        assert_eq!((given, rate.take(2, paid_ns, 15_000)), (7 + 40, Err(500)));
+    }
+}

@@ -1,0 +1,174 @@
+//! Shards over the workers that live.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::Compare;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::{Member, check_slots, table::Table};
+use crate::{
+    Error, State,
+    store::{Home, Lease, Store, before, decode},
+    txn,
+};
+
+const RECIPE: &str = "assigner";
+
+#[derive(Serialize, Deserialize)]
+struct Settings {
+    shards: u32,
+}
+
+/// Gives each of a number of shards to one worker at a time: sticky, weighted, fenced.
+///
+/// ```no_run
+/// # use conclave_client::{Client, Error, Session, placement::Assigner};
+/// # async fn run(client: &Client, session: &Session) -> Result<(), Error> {
+/// let mut member = Assigner::declare(client, "carts", 64).await?.join(session, "10.0.0.7:8080", 1).await?;
+/// loop {
+///     let moves = member.next().await?;
+///     // Save what is revoked here: the next call gives it away.
+///     println!("{} shards come, {} go", moves.gained.len(), moves.revoked.len());
+/// }
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Assigner {
+    pub(crate) home: Home,
+    pub(crate) shards: u32,
+}
+
+/// Who has a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Owner {
+    pub name: String,
+    pub token: i64,
+}
+
+/// All keys of an assigner, at one revision. Workers are known by `NAME#NONCE`.
+pub(super) struct View {
+    pub(super) workers: BTreeMap<String, u32>,
+    /// With the revisions at which they were written.
+    pub(super) plan: (Table, i64),
+    pub(super) owners: BTreeMap<u32, (String, i64)>,
+    pub(super) revision: i64,
+}
+
+impl Assigner {
+    /// Makes it unless it is there. All keys below `name/` are its own.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`], also if it has another number of shards; [`Error::Foreign`].
+    pub async fn declare(store: &(impl Store + Clone), name: &str, shards: u32) -> Result<Self, Error> {
+        check_slots("shards", shards)?;
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!(Settings { shards }), Some("shards")).await?;
+        Ok(Self { home, shards })
+    }
+
+    /// # Errors
+    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        let Settings { shards } = home.settings(RECIPE).await?;
+        check_slots("shards", shards).map(|()| Self { home, shards })
+    }
+
+    /// Becomes a worker for as long as the session lives. `name` is what others read: an address, as a rule.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; [`Error::BadArgument`].
+    pub async fn join(&self, session: &(impl Lease + Clone), name: &str, weight: u32) -> Result<Member, Error> {
+        Member::join(self.clone(), Arc::new(session.clone()), name, weight).await
+    }
+
+    /// By shard; none while one moves. For those who call the owners: ask again when one refuses.
+    ///
+    /// # Errors
+    /// [`Error::Foreign`]; what any call may come to.
+    pub async fn owners(&self) -> Result<Vec<Option<Owner>>, Error> {
+        let view = self.view().await?;
+        let owner = |shard| {
+            let (id, token) = view.owners.get(&shard).filter(|(id, _)| view.workers.contains_key(id))?;
+            Some(Owner { name: id.rsplit_once('#')?.0.to_owned(), token: *token })
+        };
+        Ok((0..self.shards).map(owner).collect())
+    }
+
+    pub(super) fn owner_key(&self, shard: u32) -> Bytes {
+        self.home.key(format_args!("owner/{shard:04}"))
+    }
+
+    pub(super) async fn view(&self) -> Result<View, Error> {
+        let home = &self.home;
+        let ([workers, plan, owners], revision) =
+            home.read([home.all("worker/"), home.one("plan"), home.all("owner/")].map(txn::read)).await?;
+        let mut view = View { workers: BTreeMap::new(), plan: Default::default(), owners: BTreeMap::new(), revision };
+        for kv in &workers.kvs {
+            view.workers.insert(home.rest(kv).to_owned(), decode(kv)?);
+        }
+        for kv in &owners.kvs {
+            let shard = home.rest(kv).parse().map_err(|error| Error::foreign(kv, error))?;
+            view.owners.insert(shard, (String::from_utf8_lossy(&kv.value).into_owned(), kv.mod_revision));
+        }
+        if let Some(kv) = plan.kvs.first() {
+            view.plan = (decode(kv)?, kv.mod_revision);
+        }
+        Ok(view)
+    }
+}
+
+/// One term of owning a shard. Clones share it.
+#[derive(Clone)]
+pub struct Shard {
+    pub(super) number: u32,
+    pub(super) token: i64,
+    pub(super) assigner: Assigner,
+    pub(super) lease: Arc<dyn Lease>,
+    /// Closed when its member lets go.
+    pub(super) held: watch::Receiver<()>,
+}
+
+impl Shard {
+    #[must_use]
+    pub fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// The fencing token: each later owner of this shard has a higher one.
+    #[must_use]
+    pub fn token(&self) -> i64 {
+        self.token
+    }
+
+    /// For a transaction that is to be done only if there was no later owner.
+    #[must_use]
+    pub fn fence(&self) -> Compare {
+        txn::written_at(self.assigner.owner_key(self.number), self.token)
+    }
+
+    /// Writes a key on that condition; the revision.
+    ///
+    /// # Errors
+    /// [`Error::Fenced`]: nothing was written.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
+        self.assigner.home.write(vec![self.fence()], vec![txn::put(key, value)]).await?.ok_or(Error::Fenced)
+    }
+
+    /// Whether nobody else can have it, by the clock of this moment.
+    #[must_use]
+    pub fn is_protected(&self) -> bool {
+        self.held.has_changed().is_ok() && self.lease.state() == State::Alive
+    }
+
+    /// Runs the work, and stops it (at its next await) before somebody else can have the shard.
+    ///
+    /// # Errors
+    /// [`Error::Fenced`] if it was stopped.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        before(before(self.held.clone().changed(), self.lease.unprotected()), work).await.ok_or(Error::Fenced)
+    }
+}

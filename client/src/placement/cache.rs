@@ -1,0 +1,103 @@
+//! More data than one process can hold, near to those who read it.
+
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+
+use super::{Placement, Ring, slot_of};
+use crate::{Cache, CacheOptions, Client, Error, Keys, locked};
+
+/// One node's part of a map that lies in the store, at `PREFIX/SLOT/KEY`. Clones share it.
+///
+/// Keys of its slots are read from memory, as old as a [`Cache`] may be; all others from the store. So a caller that is wrong about the
+/// owner is slower, and gets no wrong answer. Each slot in memory holds a watch.
+#[derive(Clone)]
+pub struct PartitionedCache {
+    client: Client,
+    ring: Ring,
+    prefix: String,
+    slots: Arc<Mutex<BTreeMap<u32, Cache>>>,
+}
+
+impl PartitionedCache {
+    /// It holds nothing before [`serve`](Self::serve) runs.
+    #[must_use]
+    pub fn new(client: &Client, ring: &Ring, prefix: impl Into<String>) -> Self {
+        Self { client: client.clone(), ring: ring.clone(), prefix: prefix.into(), slots: Arc::default() }
+    }
+
+    /// Holds what the ring gives to this node, each slot within `options`. One that is planned to come is loaded and then said to have
+    /// moved, so it is never cold.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`]; what any call may come to. It may be run again.
+    pub async fn serve(&self, node: &str, options: CacheOptions) -> Result<Infallible, Error> {
+        let mut placement = Placement::default();
+        loop {
+            placement = self.ring.changed(&placement).await?;
+            let coming: Vec<_> = placement.moves().into_iter().filter(|one| one.to == node).collect();
+            let own = (0..self.ring.slots()).filter(|slot| placement.node(*slot) == Some(node));
+            let wanted: Vec<_> = own.chain(coming.iter().map(|one| one.slot)).collect();
+            locked(&self.slots).retain(|slot, _| wanted.contains(slot));
+            for slot in wanted {
+                if self.near(slot).is_none() {
+                    let cache = Cache::fill(&self.client, Keys::prefix(self.folder(slot)), options).await?;
+                    locked(&self.slots).insert(slot, cache);
+                }
+            }
+            if !coming.is_empty() {
+                match self.ring.moved(&coming).await {
+                    Ok(()) | Err(Error::Conflict) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+
+    /// Whether it would be read from memory.
+    #[must_use]
+    pub fn is_near(&self, key: &[u8]) -> bool {
+        self.locate(key).1.is_some()
+    }
+
+    /// # Errors
+    /// What any call may come to, unless it is near.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let found = match self.locate(key) {
+            (key, Some(cache)) => cache.get(&key),
+            (key, None) => self.client.get(key).await?,
+        };
+        Ok(found.map(|kv| kv.value))
+    }
+
+    /// Writes to the store, or deletes there. If the key is near, it is in memory when this comes back.
+    ///
+    /// # Errors
+    /// As [`Client::put`].
+    pub async fn set(&self, key: &[u8], value: Option<Bytes>) -> Result<(), Error> {
+        let success = vec![crate::txn::set(self.locate(key).0, value)];
+        let answer =
+            self.client.txn(conclave_proto::etcdserverpb::TxnRequest { success, ..Default::default() }).await?;
+        match self.locate(key).1 {
+            Some(cache) => cache.reach(answer.header.unwrap_or_default().revision).await,
+            None => Ok(()),
+        }
+    }
+
+    fn locate(&self, key: &[u8]) -> (Bytes, Option<Cache>) {
+        let slot = slot_of(key, self.ring.slots());
+        ([self.folder(slot).as_bytes(), key].concat().into(), self.near(slot))
+    }
+
+    fn folder(&self, slot: u32) -> String {
+        format!("{}/{slot:04}/", self.prefix)
+    }
+
+    fn near(&self, slot: u32) -> Option<Cache> {
+        locked(&self.slots).get(&slot).filter(|cache| cache.follows()).cloned()
+    }
+}

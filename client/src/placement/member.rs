@@ -1,0 +1,170 @@
+//! One worker of an assigner. Nobody leads: whoever sees that the plan is not of the present workers writes the next one, and each
+//! takes what the plan gives it once the owner before has let go, or is no worker any more.
+//!
+//! *Invariant*: a shard stops being protected before the request is made that gives it away, and its token is never taken up again, since
+//! that request may still arrive.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{RequestOp, TxnRequest};
+use tokio::sync::watch;
+
+use super::{Assigner, Shard, assigner::View, table::Table};
+use crate::{
+    Error, Keys,
+    store::{Lease, MAX_BATCH, check_name, encode},
+    txn,
+};
+
+/// A plan, letting go and taking are three. More are needed only while workers come and go.
+const MAX_ROUNDS: usize = 100;
+
+/// What changed for a worker.
+#[derive(Default)]
+pub struct Moves {
+    pub gained: Vec<Shard>,
+    /// They are still its own until it calls [`Member::next`] again.
+    pub revoked: Vec<Shard>,
+}
+
+struct Held {
+    shard: Shard,
+    is_revoked: bool,
+    _protects: watch::Sender<()>,
+}
+
+/// A worker. Dropped, its shards stop being protected and go to the others.
+pub struct Member {
+    assigner: Assigner,
+    pub(crate) lease: Arc<dyn Lease>,
+    id: String,
+    held: BTreeMap<u32, Held>,
+    /// By shard, the last token that was let go.
+    spent: BTreeMap<u32, i64>,
+}
+
+impl Member {
+    pub(super) async fn join(
+        assigner: Assigner,
+        lease: Arc<dyn Lease>,
+        name: &str,
+        weight: u32,
+    ) -> Result<Self, Error> {
+        check_name("the name of a worker", name)?;
+        let id = format!("{name}#{:016x}", assigner.home.store.random());
+        let member = Self { assigner, lease, id, held: BTreeMap::new(), spent: BTreeMap::new() };
+        member.weigh(weight).await?;
+        Ok(member)
+    }
+
+    /// How much it takes, compared to the others. With 0 all its shards are revoked: the way to leave in order.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; what any call may come to.
+    pub async fn weigh(&self, weight: u32) -> Result<(), Error> {
+        self.assigner
+            .home
+            .write(Vec::new(), vec![txn::put_on(self.lease.id(), self.key(), encode(&weight))])
+            .await
+            .map(drop)
+    }
+
+    /// What it has and was not asked to give up, by number.
+    pub fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.held.values().filter(|held| !held.is_revoked).map(|held| &held.shard)
+    }
+
+    /// Gives away what was revoked, and waits for the next change. Shards move only while this is awaited. It may be given up at any time
+    /// and asked again, also after an error.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]: it has nothing any more. What any call may come to.
+    pub async fn next(&mut self) -> Result<Moves, Error> {
+        loop {
+            let ((moves, revision), home) = (self.step().await?, &self.assigner.home);
+            if !moves.gained.is_empty() || !moves.revoked.is_empty() {
+                return Ok(moves);
+            }
+            home.wait(&*self.lease, home.all(""), revision, None).await?;
+        }
+    }
+
+    /// Does all that can be done without waiting for others; as of which revision.
+    pub(crate) async fn step(&mut self) -> Result<(Moves, i64), Error> {
+        self.held.retain(|_, held| !held.is_revoked);
+        for _ in 0..MAX_ROUNDS {
+            let view = self.assigner.view().await?;
+            let (plan, planned_at) = &view.plan;
+            if !view.workers.contains_key(&self.id) {
+                self.held.clear();
+                return Err(Error::SessionLost);
+            }
+            if !view.workers.iter().eq(plan.nodes.iter().map(|(id, weight)| (id, weight))) {
+                // Where a shard is counts more than where it was to go.
+                let now = |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
+                let next = Table::balanced(self.assigner.shards, view.workers.clone(), now);
+                self.assigner.home.swap("plan", *planned_at, encode(&next)).await?;
+                continue;
+            }
+            let writes: Vec<_> = (0..self.assigner.shards).filter_map(|shard| self.write_for(shard, &view)).collect();
+            if writes.is_empty() {
+                return Ok((self.take_up(&view), view.revision));
+            }
+            for batch in writes.chunks(MAX_BATCH) {
+                self.assigner.home.write(vec![txn::is_there(Keys::one(self.key()))], batch.to_vec()).await?;
+            }
+        }
+        Err(Error::Contended)
+    }
+
+    fn write_for(&mut self, shard: u32, view: &View) -> Option<RequestOp> {
+        let (owner, token) = view.owners.get(&shard).map_or(("", 0), |(id, token)| (id, *token));
+        let (is_planned, key) = (view.plan.0.node(shard) == Some(&self.id), || self.assigner.owner_key(shard));
+        let write = if self.held.contains_key(&shard) {
+            return None;
+        } else if owner == self.id && (!is_planned || self.spent.get(&shard) == Some(&token)) {
+            self.spent.insert(shard, token);
+            txn::delete(Keys::one(key()))
+        } else if is_planned && !view.workers.contains_key(owner) {
+            txn::put_on(self.lease.id(), key(), self.id.clone())
+        } else {
+            return None;
+        };
+        Some(txn::when(vec![txn::written_at(key(), token)], vec![write]))
+    }
+
+    fn take_up(&mut self, view: &View) -> Moves {
+        let mut moves = Moves::default();
+        for (number, held) in &mut self.held {
+            let stands = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
+            if !stands || view.plan.0.node(*number) != Some(&self.id) {
+                held.is_revoked = true;
+                self.spent.insert(*number, held.shard.token);
+                moves.revoked.push(held.shard.clone());
+            }
+        }
+        for (&number, &(_, token)) in view.owners.iter().filter(|(_, (id, _))| *id == self.id) {
+            self.held.entry(number).or_insert_with(|| {
+                let (protects, held) = watch::channel(());
+                let shard =
+                    Shard { number, token, assigner: self.assigner.clone(), lease: Arc::clone(&self.lease), held };
+                moves.gained.push(shard.clone());
+                Held { shard, is_revoked: false, _protects: protects }
+            });
+        }
+        moves
+    }
+
+    fn key(&self) -> Bytes {
+        self.assigner.home.key(format_args!("worker/{}", self.id))
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.held.clear();
+        let success = vec![txn::delete(Keys::one(self.key()))];
+        self.assigner.home.store.give_back(TxnRequest { success, ..Default::default() });
+    }
+}

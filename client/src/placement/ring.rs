@@ -1,0 +1,184 @@
+//! Consistent hashing whose table all clients share, and whose slots move when their data has.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{check_slots, slot_of, table::Table};
+use crate::{
+    Error,
+    store::{Attempts, Home, Store, check_name, decode, encode, require},
+    txn,
+};
+
+const RECIPE: &str = "ring";
+const KEY: &str = "placement";
+
+#[derive(Serialize, Deserialize)]
+struct Settings {
+    slots: u32,
+}
+
+/// A ring of equal slots (the third strategy of DeCandia et al., *Dynamo*, 2007, section 6.2).
+///
+/// [`plan`](Self::plan) says where slots are to go; who has copied one says [`moved`](Self::moved), and only then its keys have
+/// another owner. Nodes are names: whether they live is not asked.
+#[derive(Clone)]
+pub struct Ring {
+    home: Home,
+    slots: u32,
+}
+
+/// A slot that is not yet where it is to be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Move {
+    pub slot: u32,
+    pub from: String,
+    pub to: String,
+    /// The number of the plan that wants it.
+    pub plan: u32,
+}
+
+/// A ring at one moment. It answers without a request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Placement {
+    plan: u32,
+    goal: Table,
+    /// Where slots still are.
+    behind: BTreeMap<u32, String>,
+    #[serde(skip)]
+    slots: u32,
+    #[serde(skip)]
+    revision: i64,
+}
+
+impl Placement {
+    /// None before the first plan.
+    #[must_use]
+    pub fn owner(&self, key: &[u8]) -> Option<&str> {
+        self.node(slot_of(key, self.slots))
+    }
+
+    /// Who has a slot now.
+    #[must_use]
+    pub fn node(&self, slot: u32) -> Option<&str> {
+        self.behind.get(&slot).map(String::as_str).or_else(|| self.goal.node(slot))
+    }
+
+    /// What is left to do.
+    #[must_use]
+    pub fn moves(&self) -> Vec<Move> {
+        let one = |(&slot, from): (_, &String)| {
+            Some(Move { slot, from: from.clone(), to: self.goal.node(slot)?.to_owned(), plan: self.plan })
+        };
+        self.behind.iter().filter_map(one).collect()
+    }
+
+    /// Rises with each change. Sent along with a request, it tells a node that the caller, or itself, is behind.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// What [`Ring::plan`] would make of it.
+    #[must_use]
+    pub fn planned(&self, nodes: &BTreeMap<String, u32>) -> Self {
+        if nodes.iter().eq(self.goal.nodes.iter().map(|(name, weight)| (name, weight))) {
+            return self.clone();
+        }
+        let goal = Table::balanced(self.slots, nodes.clone(), |slot| self.node(slot));
+        let moving = (0..self.slots).filter(|slot| self.node(*slot) != goal.node(*slot));
+        let behind = moving.filter_map(|slot| Some((slot, self.node(slot)?.to_owned()))).collect();
+        Self { plan: self.plan.wrapping_add(1), goal, behind, ..*self }
+    }
+}
+
+impl Ring {
+    /// Makes it unless it is there. Ten slots for each node that there may ever be keep shares within a tenth.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`], also if it has another number of slots; [`Error::Foreign`].
+    pub async fn declare(store: &(impl Store + Clone), name: &str, slots: u32) -> Result<Self, Error> {
+        check_slots("slots", slots)?;
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!(Settings { slots }), Some("slots")).await?;
+        Ok(Self { home, slots })
+    }
+
+    /// # Errors
+    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        let Settings { slots } = home.settings(RECIPE).await?;
+        check_slots("slots", slots).map(|()| Self { home, slots })
+    }
+
+    #[must_use]
+    pub fn slots(&self) -> u32 {
+        self.slots
+    }
+
+    /// # Errors
+    /// [`Error::Foreign`]; what any call may come to.
+    pub async fn placement(&self) -> Result<Placement, Error> {
+        Ok(self.read().await?.0)
+    }
+
+    /// Waits for another one than this.
+    ///
+    /// # Errors
+    /// As [`Ring::placement`].
+    pub async fn changed(&self, known: &Placement) -> Result<Placement, Error> {
+        loop {
+            let (now, revision) = self.read().await?;
+            if now.revision != known.revision {
+                return Ok(now);
+            }
+            self.home.store.changed(self.home.one(KEY), revision).await?;
+        }
+    }
+
+    /// These are to be the nodes, with these weights; what has to move for it. Moves of a former plan are void, unless it was the same.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`]; as [`Ring::placement`].
+    pub async fn plan(&self, nodes: &BTreeMap<String, u32>) -> Result<Vec<Move>, Error> {
+        check_slots("nodes", nodes.len().try_into().unwrap_or(0))?;
+        require(nodes.values().any(|weight| *weight > 0), "no node has any weight")?;
+        nodes.keys().try_for_each(|name| check_name("the name of a node", name))?;
+        Ok(self.change(|now| Ok(now.planned(nodes))).await?.moves())
+    }
+
+    /// Their data is where it is to be. May be said twice.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if there is a later plan: nothing has moved.
+    pub async fn moved(&self, moves: &[Move]) -> Result<(), Error> {
+        let changed = self.change(|mut now| {
+            moves.iter().for_each(|one| drop(now.behind.remove(&one.slot)));
+            if moves.iter().all(|one| one.plan == now.plan) { Ok(now) } else { Err(Error::Conflict) }
+        });
+        changed.await.map(drop)
+    }
+
+    async fn change(&self, change: impl Fn(Placement) -> Result<Placement, Error>) -> Result<Placement, Error> {
+        let mut attempts = Attempts::default();
+        loop {
+            let next = change(self.placement().await?)?;
+            if self.home.swap(KEY, next.revision, encode(&next)).await? {
+                return Ok(next);
+            }
+            attempts.again(&*self.home.store).await?;
+        }
+    }
+
+    async fn read(&self) -> Result<(Placement, i64), Error> {
+        let ([found], revision) = self.home.read([txn::read(self.home.one(KEY))]).await?;
+        let placement = match found.kvs.first() {
+            Some(kv) => Placement { revision: kv.mod_revision, ..decode(kv)? },
+            None => Placement::default(),
+        };
+        Ok((Placement { slots: self.slots, ..placement }, revision))
+    }
+}

@@ -1,0 +1,101 @@
+//! Slots over weighted nodes. Pure.
+//!
+//! A slot that needs a node goes to the one of the highest hash that has room: rendezvous hashing (Thaler and Ravishankar, 1998) with
+//! bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018). Unlike there the former table is known, so a slot stays unless it must go.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use serde::{Deserialize, Serialize};
+
+use crate::hash::xxh64;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Table {
+    /// Name and weight, by name.
+    pub(super) nodes: Vec<(String, u32)>,
+    /// Places in `nodes`. Empty if none has any weight.
+    slots: Vec<usize>,
+}
+
+impl Table {
+    pub(super) fn node(&self, slot: u32) -> Option<&str> {
+        Some(&self.nodes.get(*self.slots.get(slot as usize)?)?.0)
+    }
+
+    /// The balanced table that differs least from where slots are now.
+    pub(super) fn balanced<'a>(slots: u32, nodes: BTreeMap<String, u32>, now: impl Fn(u32) -> Option<&'a str>) -> Self {
+        let nodes = Vec::from_iter(nodes);
+        if nodes.iter().all(|(_, weight)| *weight == 0) {
+            return Self { nodes, slots: Vec::new() };
+        }
+        let place = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
+        let mut kept: Vec<_> = (0..slots).map(|slot| place(now(slot)?)).collect();
+        let mut room = shares(&nodes, &kept);
+        for node in &mut kept {
+            *node = node.filter(|node| room[*node] > 0).inspect(|node| room[*node] -= 1);
+        }
+        let seeds: Vec<_> = nodes.iter().map(|(name, _)| xxh64(name.as_bytes(), 0)).collect();
+        let mut choose = |slot: u32| {
+            let open = (0..nodes.len()).filter(|node| room[*node] > 0);
+            let node = open.max_by_key(|node| xxh64(&slot.to_le_bytes(), seeds[*node])).expect("shares add up to all");
+            room[node] -= 1;
+            node
+        };
+        Self { slots: (0..).zip(kept).map(|(slot, node)| node.unwrap_or_else(|| choose(slot))).collect(), nodes }
+    }
+}
+
+/// Rounded up first for those who would have to give one away otherwise.
+fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
+    let (all, weights) = (slots.len() as u64, nodes.iter().map(|(_, weight)| u64::from(*weight)));
+    let sum: u64 = weights.clone().sum();
+    let (mut shares, rests): (Vec<_>, Vec<_>) = weights.map(|weight| (all * weight / sum, all * weight % sum)).unzip();
+    let mut has = vec![0; nodes.len()];
+    slots.iter().flatten().for_each(|node| has[*node] += 1);
+    let mut uneven: Vec<_> = (0..nodes.len()).filter(|node| rests[*node] > 0).collect();
+    uneven.sort_by_key(|node| Reverse((has[*node] > shares[*node], rests[*node])));
+    uneven.truncate((all - shares.iter().sum::<u64>()) as usize);
+    uneven.into_iter().for_each(|node| shares[node] += 1);
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt, SeedableRng, rngs::SmallRng};
+
+    use super::*;
+
+    fn is_fair(table: &Table) -> bool {
+        let sum: u32 = table.nodes.iter().map(|(_, weight)| weight).sum();
+        table.nodes.iter().enumerate().all(|(place, (_, weight))| {
+            let has = table.slots.iter().filter(|node| **node == place).count() as u32;
+            (has * sum).abs_diff(table.slots.len() as u32 * weight) < sum
+        })
+    }
+
+    /// Against all tables that there are of six slots.
+    #[test]
+    fn no_fair_table_moves_less() {
+        let (mut rng, mut before) = (SmallRng::seed_from_u64(1), Table::default());
+        for _ in 0..300 {
+            let nodes = (0..4).map(|n| (rng.random_range(0..6).to_string(), rng.random_range(n / 3..5))).collect();
+            let after = Table::balanced(6, nodes, |slot| before.node(slot));
+            let moved = |table: &Table| (0..6).filter(|slot| table.node(*slot) != before.node(*slot)).count();
+            let base = after.nodes.len();
+            let digits = |number| (0..6).map(|digit| number / base.pow(digit) % base).collect();
+            let all = (0..base.pow(6)).map(|number| Table { slots: digits(number), nodes: after.nodes.clone() });
+            assert!(is_fair(&after) && after.slots.len() == 6, "{after:?}");
+            assert_eq!(
+                Some(moved(&after)),
+                all.filter(is_fair).map(|table| moved(&table)).min(),
+                "{before:?} {after:?}"
+            );
+            before = after;
+        }
+    }
+
+    #[test]
+    fn without_weight_nobody_has_anything() {
+        assert_eq!(Table::balanced(4, [("a".to_owned(), 0)].into(), |_| Some("a")).node(0), None);
+    }
+}

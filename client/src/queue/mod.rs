@@ -1,0 +1,288 @@
+//! Jobs that are done at least once, by one worker at a time.
+//!
+//! ```no_run
+//! # use conclave_client::{Client, Error, Session, queue::{Job, Queue, QueueOptions}};
+//! # async fn run(client: &Client, session: &Session) -> Result<(), Error> {
+//! let queue = Queue::declare(client, "mails", QueueOptions::default()).await?;
+//! queue.put(&[Job::new("welcome anna").key("signup-17")]).await?;
+//!
+//! let mut worker = queue.worker(session);
+//! for claim in worker.claim(1).await? {
+//!     claim.run(async { println!("{:?}", claim.body) }).await?;
+//!     queue.done(&[claim]).await?;
+//! }
+//! # Ok(()) }
+//! ```
+//!
+//! *Invariants*
+//! - A job's body is written once. Beside it there is exactly one *ticket*, in `later/`, `ready/`, `claimed/` or `dead/`, which
+//!   moves in one transaction.
+//! - A claim is taken back when its session is gone, or when another worker has seen it unchanged for all its visibility time-out.
+//!   That is measured on the one clock of who looks, so clocks need not agree.
+//! - There are never more jobs than `max_jobs`, dead ones included.
+//!
+//! Guarantees, costs and failures: `docs/clients/recipes.md`.
+
+mod claim;
+mod ticket;
+mod worker;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+pub use claim::Claim;
+use conclave_proto::etcdserverpb::RequestOp;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use ticket::Ticket;
+pub use worker::Worker;
+
+use crate::{
+    Error,
+    store::{
+        Attempts, Home, Lease, MAX_BATCH, MAX_BATCH_BYTES, Remembered, Store, check_name, decode, millis, require,
+    },
+    txn,
+};
+
+const RECIPE: &str = "queue";
+
+/// What all who use a queue go by. It stands in the store, and is read when the queue is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueOptions {
+    /// Waiting, claimed and dead ones together; 100,000 by default.
+    pub max_jobs: u32,
+    /// After so many claims that did not end in `done` a job is a dead letter; 5.
+    pub max_attempts: u32,
+    /// How long a claim lasts unless it is extended; 30 s.
+    pub visibility_ms: u32,
+    /// How long the key of a job is known at least; an hour.
+    pub remember_ms: u32,
+}
+
+impl Default for QueueOptions {
+    fn default() -> Self {
+        Self { max_jobs: 100_000, max_attempts: 5, visibility_ms: 30_000, remember_ms: 3_600_000 }
+    }
+}
+
+/// What is put.
+#[derive(Clone, Debug, Default)]
+pub struct Job {
+    body: Bytes,
+    priority: u8,
+    delay: Duration,
+    key: Option<String>,
+}
+
+impl Job {
+    pub fn new(body: impl Into<Bytes>) -> Self {
+        Self { body: body.into(), ..Self::default() }
+    }
+
+    /// Higher ones are claimed first; 0 by default.
+    #[must_use]
+    pub fn priority(self, priority: u8) -> Self {
+        Self { priority, ..self }
+    }
+
+    /// Not claimed before, as far as the clocks of producer and workers agree.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay, ..self }
+    }
+
+    /// A job whose key was put within [`QueueOptions::remember_ms`] is not put again, even if it is done by now.
+    #[must_use]
+    pub fn key(self, key: impl Into<String>) -> Self {
+        Self { key: Some(key.into()), ..self }
+    }
+}
+
+/// How many jobs there are, at one revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Length {
+    pub delayed: i64,
+    pub ready: i64,
+    pub claimed: i64,
+    pub dead: i64,
+}
+
+/// A job whose attempts are used up.
+#[derive(Clone, Debug)]
+pub struct DeadLetter {
+    pub id: String,
+    pub body: Bytes,
+    /// How the last one ended.
+    pub why: String,
+}
+
+/// See [the module](self). Each method may also end as any call may.
+#[derive(Clone)]
+pub struct Queue {
+    home: Home,
+    options: QueueOptions,
+}
+
+impl Queue {
+    /// Makes the queue, or gives it these options. All keys below `name/` are its own.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`]; [`Error::Foreign`] if something else has the name.
+    pub async fn declare(store: &(impl Store + Clone), name: &str, options: QueueOptions) -> Result<Self, Error> {
+        let least = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
+        require(least > 0, "jobs, attempts and the visibility time-out must be above 0")?;
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!(options), None).await?;
+        Ok(Self { home, options })
+    }
+
+    /// # Errors
+    /// [`Error::NoSuch`] if nobody has declared it; [`Error::Foreign`].
+    pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        Ok(Self { options: home.settings(RECIPE).await?, home })
+    }
+
+    #[must_use]
+    pub fn options(&self) -> QueueOptions {
+        self.options
+    }
+
+    /// Its claims end with the session.
+    pub fn worker(&self, session: &(impl Lease + Clone)) -> Worker {
+        Worker::new(self.clone(), Arc::new(session.clone()))
+    }
+
+    /// Puts up to [`MAX_BATCH`] jobs, all or none; their ids. For a key that is known it is the id of the first time.
+    ///
+    /// # Errors
+    /// [`Error::Full`], [`Error::TooLarge`], [`Error::BadArgument`]: nothing was put.
+    pub async fn put(&self, jobs: &[Job]) -> Result<Vec<String>, Error> {
+        txn::check_batch(jobs.len())?;
+        if jobs.iter().map(|job| job.body.len()).sum::<usize>() > MAX_BATCH_BYTES {
+            return Err(Error::TooLarge { max_bytes: MAX_BATCH_BYTES });
+        }
+        let mut keys = BTreeSet::new();
+        for key in jobs.iter().filter_map(|job| job.key.as_deref()) {
+            check_name("a key", key).and(require(keys.insert(key), "two jobs of a batch have one key"))?;
+        }
+        let mut attempts = Attempts::default();
+        loop {
+            match self.try_put(jobs).await? {
+                Some(ids) => return Ok(ids),
+                None => attempts.again(&*self.home.store).await?,
+            }
+        }
+    }
+
+    async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
+        let (home, remembered) = (&self.home, Remembered(&self.home));
+        let mut reads = vec![txn::read(home.one("batches")), txn::count(home.all("job/")), remembered.read_old()];
+        reads.extend(jobs.iter().filter_map(|job| Some(remembered.read(job.key.as_ref()?))));
+        let mut found = home.read_each(reads).await?.0.into_iter();
+        let [batches, present, old] = std::array::from_fn(|_| found.next().unwrap_or_default());
+        remembered.forget(&old).await?;
+
+        let (batch, nonce) = (batches.kvs.first().map_or(0, |kv| kv.version), home.store.random());
+        let (mut ids, mut conditions, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+        for (place, job) in jobs.iter().enumerate() {
+            if let Some(known) = job.key.as_ref().and_then(|_| found.next()?.kvs.pop()) {
+                ids.push(String::from_utf8_lossy(&known.value).into_owned());
+                continue;
+            }
+            let ticket = Ticket::new(format!("{batch:012x}{nonce:016x}{place:02x}"), job.priority);
+            let mut own =
+                vec![txn::put(self.body(&ticket.id).key, job.body.clone()), ticket.waits(home, millis(job.delay))];
+            if let Some(key) = &job.key {
+                conditions.push(remembered.is_new(key));
+                own.extend(remembered.add(key, ticket.id.clone().into(), self.options.remember_ms.into()));
+            }
+            writes.push(txn::when(Vec::new(), own));
+            ids.push(ticket.id);
+        }
+        let room = i64::from(self.options.max_jobs) - present.count - writes.len() as i64;
+        if writes.is_empty() {
+            return Ok(Some(ids));
+        } else if room < 0 {
+            return Err(Error::Full { most: self.options.max_jobs });
+        }
+        // As many batches of others may come between as there is room for: producers meet only when it is nearly full.
+        conditions.push(txn::written_at_most(home.key("batches"), batch + room / MAX_BATCH as i64));
+        writes.push(txn::put(home.key("batches"), ""));
+        Ok(home.write(conditions, writes).await?.map(|_| ids))
+    }
+
+    /// Removes up to [`MAX_BATCH`] jobs for good.
+    ///
+    /// # Errors
+    /// [`Error::Fenced`] if one of them was taken back, and will be run again. The others are done.
+    pub async fn done(&self, claims: &[Claim]) -> Result<(), Error> {
+        txn::check_batch(claims.len())?;
+        let each = claims.iter().map(|claim| txn::when(vec![claim.fence()], claim.removal()));
+        let (done, _) = self.home.write_each(each.collect()).await?;
+        if done.contains(&false) { Err(Error::Fenced) } else { Ok(()) }
+    }
+
+    /// # Errors
+    /// What any call may come to.
+    pub async fn length(&self) -> Result<Length, Error> {
+        let counts = ["later/", "ready/", "claimed/", "dead/"].map(|folder| txn::count(self.home.all(folder)));
+        let [delayed, ready, claimed, dead] = self.home.read(counts).await?.0.map(|found| found.count);
+        Ok(Length { delayed, ready, claimed, dead })
+    }
+
+    /// Up to [`MAX_BATCH`] of them, behind this id; `""` for the first.
+    ///
+    /// # Errors
+    /// [`Error::Foreign`].
+    pub async fn dead_letters(&self, after: &str) -> Result<Vec<DeadLetter>, Error> {
+        let ([dead], _) =
+            self.home.read([txn::first(self.home.between(format!("dead/{after}\0"), "dead0"), MAX_BATCH)]).await?;
+        let tickets = dead.kvs.iter().map(decode).collect::<Result<_, _>>()?;
+        let letters = self.with_bodies(tickets).await?.into_iter();
+        Ok(letters.map(|(ticket, body)| DeadLetter { id: ticket.id, body, why: ticket.why }).collect())
+    }
+
+    /// Gives a dead letter all attempts anew, at its old place.
+    ///
+    /// # Errors
+    /// [`Error::NoSuch`].
+    pub async fn revive(&self, id: &str) -> Result<(), Error> {
+        self.instead_of_dead(id, |dead| Ticket::new(dead.id, dead.priority).waits(&self.home, 0)).await
+    }
+
+    /// Removes a dead letter for good.
+    ///
+    /// # Errors
+    /// [`Error::NoSuch`].
+    pub async fn discard(&self, id: &str) -> Result<(), Error> {
+        self.instead_of_dead(id, |_| txn::delete(self.body(id))).await
+    }
+
+    async fn instead_of_dead(&self, id: &str, then: impl FnOnce(Ticket) -> RequestOp) -> Result<(), Error> {
+        let none = || Error::NoSuch(format!("dead letter {id:?}"));
+        let ([dead], _) = self.home.read([txn::read(self.home.one(format!("dead/{id}")))]).await?;
+        let kv = dead.kvs.first().ok_or_else(none)?;
+        let (done, _) = self.home.write_each(vec![txn::instead_of(kv, vec![then(decode(kv)?)])]).await?;
+        if done == [true] { Ok(()) } else { Err(none()) }
+    }
+
+    fn body(&self, id: &str) -> crate::Keys {
+        self.home.one(format_args!("job/{id}"))
+    }
+
+    /// Without those that are done by now.
+    async fn with_bodies(&self, tickets: Vec<Ticket>) -> Result<Vec<(Ticket, Bytes)>, Error> {
+        if tickets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (bodies, _) =
+            self.home.read_each(tickets.iter().map(|ticket| txn::read(self.body(&ticket.id))).collect()).await?;
+        Ok(tickets
+            .into_iter()
+            .zip(bodies)
+            .filter_map(|(ticket, mut body)| Some((ticket, body.kvs.pop()?.value)))
+            .collect())
+    }
+}

@@ -1,0 +1,59 @@
+//! What stands for a job, and moves while its body stays.
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::RequestOp;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    store::{Home, encode},
+    txn,
+};
+
+const MAX_WHY_CHARS: usize = 256;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Ticket {
+    pub(super) id: String,
+    pub(super) priority: u8,
+    /// Claims so far.
+    pub(super) attempts: u32,
+    /// How the last one ended.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) why: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) claim: Option<Terms>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Terms {
+    pub(super) lease: i64,
+    /// What its worker believes, whatever the queue's options are by now.
+    pub(super) visibility_ms: u32,
+}
+
+impl Ticket {
+    pub(super) fn new(id: String, priority: u8) -> Self {
+        Self { id, priority, attempts: 0, why: String::new(), claim: None }
+    }
+
+    pub(super) fn waits(&self, home: &Home, delay_ms: u64) -> RequestOp {
+        let key = match delay_ms {
+            0 => home.key(format_args!("ready/{:03}/{}", u8::MAX - self.priority, self.id)),
+            _ => home.key(format_args!("later/{:016}/{}", home.store.wall_ms() + delay_ms, self.id)),
+        };
+        txn::put(key, encode(self))
+    }
+
+    pub(super) fn claimed_key(&self, home: &Home) -> Bytes {
+        home.key(format_args!("claimed/{}", self.id))
+    }
+
+    /// It waits again, or is dead.
+    pub(super) fn failed(self, home: &Home, why: &str, delay_ms: u64, max_attempts: u32) -> RequestOp {
+        let ticket = Self { why: why.chars().take(MAX_WHY_CHARS).collect(), claim: None, ..self };
+        if ticket.attempts < max_attempts {
+            return ticket.waits(home, delay_ms);
+        }
+        txn::put(home.key(format_args!("dead/{}", ticket.id)), encode(&ticket))
+    }
+}

@@ -1,0 +1,171 @@
+//! Taking jobs; and the *sweep*, by which workers make those ready whose delay or claim is over. Nobody else keeps house.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
+
+use super::{
+    Claim, Queue,
+    ticket::{Terms, Ticket},
+};
+use crate::{
+    Error, Keys,
+    store::{Attempts, Lease, MAX_BATCH, decode, encode},
+    txn,
+};
+
+/// Between the sweeps of a worker that always finds jobs.
+const SWEEP_MS: u64 = 250;
+/// Tickets that a sweep reads at once.
+const PAGE: usize = 1_024;
+
+/// Takes jobs of one queue. Keep it: it knows for how long it has seen the claims of others.
+pub struct Worker {
+    queue: Queue,
+    lease: Arc<dyn Lease>,
+    /// When the claims that stand were seen first, by the revision that wrote them.
+    seen_ms: BTreeMap<i64, u64>,
+    sweep_at_ms: u64,
+}
+
+/// Unless keys change after this revision there is nothing to do, for so long or for ever.
+struct Quiet {
+    revision: i64,
+    for_ms: Option<u64>,
+}
+
+impl Quiet {
+    fn at_most(&mut self, ms: u64) {
+        self.for_ms = Some(self.for_ms.unwrap_or(ms).min(ms));
+    }
+}
+
+impl Worker {
+    pub(super) fn new(queue: Queue, lease: Arc<dyn Lease>) -> Self {
+        Self { queue, lease, seen_ms: BTreeMap::new(), sweep_at_ms: 0 }
+    }
+
+    /// Waits for jobs, without a request meanwhile, and takes the first `most` (up to [`MAX_BATCH`]). Given up or failed half
+    /// way, it may have claimed some: they come back as dropped claims do.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; [`Error::Foreign`]; what any call may come to.
+    pub async fn claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
+        loop {
+            match self.try_claim(most).await {
+                Ok(claims) if claims.is_empty() => {}
+                Err(Error::Contended) => {}
+                claimed => return claimed,
+            }
+            loop {
+                let (quiet, home) = (self.sweep().await?, &self.queue.home);
+                if quiet.for_ms == Some(0) {
+                    break;
+                }
+                home.wait(&*self.lease, home.between("later/", "worker0"), quiet.revision, quiet.for_ms).await?;
+            }
+        }
+    }
+
+    /// The same, and none if none is ready.
+    ///
+    /// # Errors
+    /// As [`Worker::claim`]; [`Error::Contended`].
+    pub async fn try_claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
+        txn::check_batch(most)?;
+        if self.queue.home.store.steady_ms() >= self.sweep_at_ms {
+            self.sweep().await?;
+        }
+        let (home, mut attempts) = (&self.queue.home, Attempts::default());
+        loop {
+            let ([ready], _) = home.read([txn::first(home.all("ready/"), most)]).await?;
+            if ready.kvs.is_empty() {
+                return Ok(Vec::new());
+            }
+            let claims = self.take(&ready.kvs).await?;
+            if !claims.is_empty() {
+                return Ok(claims);
+            }
+            attempts.again(&*home.store).await?;
+        }
+    }
+
+    /// Those of them that nobody else takes first.
+    async fn take(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
+        let (Queue { home, options }, lease) = (&self.queue, self.lease.id());
+        let mut tickets = ready.iter().map(decode).collect::<Result<Vec<Ticket>, _>>()?;
+        // A job that kills its worker fails all of its batch. So each has its last attempt alone.
+        if let Some(last) = tickets.iter().position(|ticket| ticket.attempts >= options.max_attempts.max(2) - 1) {
+            tickets.truncate(last.max(1));
+        }
+        let mut writes = Vec::new();
+        for (ticket, kv) in tickets.iter_mut().zip(ready) {
+            ticket.attempts = ticket.attempts.saturating_add(1);
+            ticket.claim = Some(Terms { lease, visibility_ms: options.visibility_ms });
+            writes.push(txn::instead_of(kv, vec![txn::put(ticket.claimed_key(home), encode(ticket))]));
+        }
+        writes.push(txn::put_on(lease, home.key(format_args!("worker/{lease:x}")), ""));
+        let sent_ms = home.store.steady_ms();
+        let (won, token) = home.write_each(writes).await?;
+        let won = tickets.into_iter().zip(won).filter_map(|(ticket, is_won)| is_won.then_some(ticket)).collect();
+        let claim = |(ticket, body)| {
+            let (queue, lease) = (self.queue.clone(), Arc::clone(&self.lease));
+            Claim { body, ticket, token, since_ms: sent_ms.into(), queue, lease }
+        };
+        Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
+    }
+
+    async fn sweep(&mut self) -> Result<Quiet, Error> {
+        let home = &self.queue.home;
+        let due = format!("later/{:016}", home.store.wall_ms() + 1);
+        let claims = |keys| [txn::first(keys, PAGE), txn::read(home.all("worker/"))];
+        let [claimed, workers] = claims(home.all("claimed/"));
+        let (later, ready) = (txn::first(home.between(&due, "later0"), 1), txn::first(home.all("ready/"), 1));
+        let reads = [txn::first(home.between("later/", &due), PAGE), later, ready, claimed, workers];
+        let ([due, later, ready, mut claimed, mut workers], revision) = home.read(reads).await?;
+
+        let mut quiet = Quiet { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
+        if let Some(kv) = later.kvs.first() {
+            let at_ms = home.rest(kv).split('/').next().and_then(|ms| ms.parse::<u64>().ok());
+            quiet.at_most(
+                at_ms.ok_or_else(|| Error::foreign(kv, "it has no time"))?.saturating_sub(home.store.wall_ms()),
+            );
+        }
+        let ripe = due.kvs.iter().map(|kv| Ok(txn::instead_of(kv, vec![decode::<Ticket>(kv)?.waits(home, 0)])));
+        let (mut moves, mut seen_ms) = (ripe.collect::<Result<Vec<RequestOp>, Error>>()?, BTreeMap::new());
+        loop {
+            let (alive, now_ms) =
+                (workers.kvs.iter().map(|kv| kv.lease).collect::<BTreeSet<_>>(), home.store.steady_ms());
+            for kv in &claimed.kvs {
+                let ticket: Ticket = decode(kv)?;
+                let (terms, since_ms) =
+                    (ticket.claim.unwrap_or_default(), *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms));
+                seen_ms.insert(kv.mod_revision, since_ms);
+                // Two clocks may run apart by a thousandth, and each is rounded.
+                let left_ms = (since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2).saturating_sub(now_ms);
+                let why = match (alive.contains(&terms.lease), left_ms) {
+                    (false, _) => "its worker is gone",
+                    (true, 0) => "it was not done in time",
+                    (true, _) => {
+                        quiet.at_most(left_ms);
+                        continue;
+                    }
+                };
+                moves.push(txn::instead_of(kv, vec![ticket.failed(home, why, 0, self.queue.options.max_attempts)]));
+            }
+            for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
+                home.write_each(batch.to_vec()).await?;
+                quiet.at_most(0);
+            }
+            let Some(last) = claimed.kvs.last().filter(|_| claimed.more) else { break };
+            let rest = Keys::between([&last.key[..], &[0]].concat(), home.key("claimed0"));
+            [claimed, workers] = home.read(claims(rest)).await?.0;
+        }
+        self.sweep_at_ms = if due.more { 0 } else { home.store.steady_ms() + SWEEP_MS };
+        self.seen_ms = seen_ms;
+        Ok(quiet)
+    }
+}

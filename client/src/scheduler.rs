@@ -1,0 +1,141 @@
+//! Cron for any number of processes, of which one runs each time.
+
+use std::str::FromStr;
+
+use chrono::DateTime;
+use croner::{
+    Cron,
+    parser::{CronParser, Seconds, Year},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    Error,
+    placement::{Assigner, Member, Shard},
+    store::{Home, Lease, Store, encode},
+    txn,
+};
+
+const LAST: &str = "last";
+/// The time of day is looked at so often at least: it may be set.
+const LOOK_MS: u64 = 60_000;
+
+/// Minute, hour, day, month and weekday in UTC, as cron has them; a sixth field in front is the second.
+#[derive(Clone, Debug)]
+pub struct Schedule(Box<Cron>);
+
+impl FromStr for Schedule {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
+        let wrong = |why: String| Error::BadArgument(format!("{text:?} is no schedule: {why}"));
+        let schedule = Self(parsed.map_err(|error| wrong(error.to_string()))?.into());
+        schedule.after(0).map(|_| schedule).ok_or_else(|| wrong("there is no such day".to_owned()))
+    }
+}
+
+impl Schedule {
+    fn after(&self, time_s: i64) -> Option<i64> {
+        Some(self.0.find_next_occurrence(&DateTime::from_timestamp(time_s, 0)?, false).ok()?.timestamp())
+    }
+
+    fn latest(&self, time_s: i64) -> Option<i64> {
+        Some(self.0.find_previous_occurrence(&DateTime::from_timestamp(time_s, 0)?, true).ok()?.timestamp())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Last {
+    time_s: i64,
+    is_done: bool,
+}
+
+/// One of the processes that would run a job. One of them leads until it ends.
+///
+/// A time is written down before it is told, and only a later one can be written then: none is told twice, whatever clocks do. A run that its
+/// process did not live to finish is not repeated; the next one [is told](Run::interrupted). Where it must be, let the run put a job into a
+/// [queue](crate::queue). Of times that passed while nobody asked, the last one is made up for.
+pub struct Scheduler {
+    home: Home,
+    schedule: Schedule,
+    member: Member,
+}
+
+/// One time of a schedule, which nobody else is told.
+#[must_use = "without `done` the next run hears that this one was interrupted"]
+pub struct Run {
+    /// When it was due, in seconds since 1970.
+    pub time_s: i64,
+    /// The time of the run before, if that was not said to be done.
+    pub interrupted: Option<i64>,
+    /// The fencing token, and [`Shard::run`], which keeps two runs from overlapping.
+    pub office: Shard,
+    home: Home,
+    written: i64,
+}
+
+impl Scheduler {
+    /// All keys below `name/` are its own. The schedule of whoever leads counts.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; [`Error::Foreign`].
+    pub async fn join(
+        store: &(impl Store + Clone),
+        session: &(impl Lease + Clone),
+        name: &str,
+        schedule: Schedule,
+    ) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        home.declare("scheduler", json!({}), None).await?;
+        let member = Assigner { home: home.below("office"), shards: 1 }.join(session, "scheduler", 1).await?;
+        Ok(Self { home, schedule, member })
+    }
+
+    /// Waits until this process leads and a time has come. Given up or failed half way, it may have used that time up.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`]; what any call may come to.
+    pub async fn next(&mut self) -> Result<Run, Error> {
+        let home = &self.home;
+        loop {
+            let Some(office) = self.member.shards().next().cloned() else {
+                self.member.next().await?;
+                continue;
+            };
+            let (last, seen) = home.get::<Last>(LAST).await?;
+            let now_s = (home.store.wall_ms() / 1_000) as i64;
+            let Some(last) = last else {
+                home.swap(LAST, seen, encode(&Last { time_s: now_s, is_done: true })).await?;
+                continue;
+            };
+            if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
+                let begun = vec![txn::put(home.key(LAST), encode(&Last { time_s, is_done: false }))];
+                if let Some(written) =
+                    home.write(vec![office.fence(), txn::written_at(home.key(LAST), seen)], begun).await?
+                {
+                    let interrupted = (!last.is_done).then_some(last.time_s);
+                    return Ok(Run { time_s, interrupted, office, home: home.clone(), written });
+                }
+                self.member.step().await?;
+                continue;
+            }
+            let (moves, revision) = self.member.step().await?;
+            let next_ms = self.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
+            let left_ms = next_ms.saturating_sub(home.store.wall_ms()).min(LOOK_MS);
+            if moves.revoked.is_empty() {
+                home.wait(&*self.member.lease, home.all("office/"), revision, Some(left_ms)).await?;
+            }
+        }
+    }
+}
+
+impl Run {
+    /// # Errors
+    /// [`Error::Fenced`] if a later one has begun meanwhile.
+    pub async fn done(self) -> Result<(), Error> {
+        let is_noted = self.home.swap(LAST, self.written, encode(&Last { time_s: self.time_s, is_done: true })).await?;
+        is_noted.then_some(()).ok_or(Error::Fenced)
+    }
+}

@@ -1,0 +1,136 @@
+//! The one door of queues, topics, placement, commits and their like: transactions, waiting, clocks and chance.
+//!
+//! *Invariants*
+//! - These recipes know no socket, clock, task or runtime. Each is a state machine that goes on when it is polled, and the
+//!   simulator runs them as they ship, in its one thread (`docs/decisions/035-recipes-behind-one-door.md`).
+//! - A write names what it was decided upon, so one that arrives late does no harm. No write reads: an answer that is told a second
+//!   time has no values.
+//!
+//! Applications pass a [`Client`] and a [`Session`], and need nothing of this.
+
+mod home;
+mod remembered;
+
+use std::{
+    pin::Pin,
+    sync::LazyLock,
+    time::{Duration, Instant, SystemTime},
+};
+
+use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
+pub(crate) use home::{Attempts, Home, check_name, decode, encode, millis, require};
+pub(crate) use remembered::Remembered;
+
+use crate::{Client, Error, Keys, Session, State};
+
+/// Jobs, records or shards that one request holds at most: half of the operations that servers allow by default.
+pub const MAX_BATCH: usize = 64;
+/// Their bytes together; servers take 1.5 MiB by default.
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// What the methods of this crate's traits return: `Box::pin(async move { … })`.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A cluster and a machine, as a recipe sees them.
+pub trait Store: Send + Sync + 'static {
+    /// Linearizable reads, all of one revision.
+    fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>>;
+    /// Done at most once. After an error it may have been, or be yet.
+    fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
+    /// A write that nobody waits for: it gives back what would go with the lease anyway.
+    fn give_back(&self, request: TxnRequest);
+    /// Comes back when one of the keys has changed after this revision, or sooner.
+    fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;
+    fn pause(&self, ms: u64) -> BoxFuture<'_, ()>;
+    /// Never goes back; comparable only within a process. What must be safe depends on this clock alone.
+    fn steady_ms(&self) -> u64;
+    /// Since 1970, as this machine believes.
+    fn wall_ms(&self) -> u64;
+    fn random(&self) -> u64;
+}
+
+/// What a recipe asks of a [`Session`].
+pub trait Lease: Send + Sync + 'static {
+    fn id(&self) -> i64;
+    fn state(&self) -> State;
+    fn unprotected(&self) -> BoxFuture<'_, ()>;
+    fn ended(&self) -> BoxFuture<'_, ()>;
+}
+
+/// Each as long as a call may take. A session hardly outlives them all.
+const GIVE_BACK_ATTEMPTS: usize = 100;
+
+impl Store for Client {
+    fn read(&self, success: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        Box::pin(self.txn_again(TxnRequest { success, ..Default::default() }))
+    }
+
+    fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        Box::pin(self.txn(request))
+    }
+
+    fn give_back(&self, request: TxnRequest) {
+        // Without a runtime nothing can be sent; the session ends with its task.
+        let (Ok(runtime), client) = (tokio::runtime::Handle::try_current(), self.clone()) else { return };
+        runtime.spawn(async move {
+            for _ in 0..GIVE_BACK_ATTEMPTS {
+                if !client.txn_again(request.clone()).await.is_err_and(|error| error.is_passing()) {
+                    return;
+                }
+            }
+        });
+    }
+
+    fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            match self.watch(keys, after + 1).next().await {
+                Ok(_) | Err(Error::Compacted) => Ok(()),
+                Err(error) => Err(error),
+            }
+        })
+    }
+
+    fn pause(&self, ms: u64) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(Duration::from_millis(ms)))
+    }
+
+    fn steady_ms(&self) -> u64 {
+        static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        millis(BEGAN.elapsed())
+    }
+
+    fn wall_ms(&self) -> u64 {
+        SystemTime::UNIX_EPOCH.elapsed().map_or(0, millis)
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+}
+
+impl Lease for Session {
+    fn id(&self) -> i64 {
+        self.id()
+    }
+
+    fn state(&self) -> State {
+        self.state()
+    }
+
+    fn unprotected(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.unprotected())
+    }
+
+    fn ended(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.ended())
+    }
+}
+
+/// The work, unless `end` comes first; then it is dropped where it waits.
+pub(crate) async fn before<T>(end: impl Future, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = end => None,
+        done = work => Some(done),
+    }
+}

@@ -1,0 +1,45 @@
+//! Idempotency keys: `key/KEY` says what came of one, `forget/TIME/KEY` until when. Whoever adds some removes as many whose time is
+//! over, so there are no more than are added in that time.
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{Compare, RangeResponse, RequestOp};
+
+use super::{Home, MAX_BATCH};
+use crate::{Error, Keys, txn};
+
+pub(crate) struct Remembered<'a>(pub(crate) &'a Home);
+
+impl Remembered<'_> {
+    fn key(&self, key: &str) -> Bytes {
+        self.0.key(format_args!("key/{key}"))
+    }
+
+    pub(crate) fn read(&self, key: &str) -> RequestOp {
+        txn::read(Keys::one(self.key(key)))
+    }
+
+    pub(crate) fn is_new(&self, key: &str) -> Compare {
+        txn::written_at(self.key(key), 0)
+    }
+
+    pub(crate) fn add(&self, key: &str, outcome: Bytes, for_ms: u64) -> [RequestOp; 2] {
+        let until_ms = self.0.store.wall_ms() + for_ms;
+        [txn::put(self.key(key), outcome), txn::put(self.0.key(format_args!("forget/{until_ms:016}/{key}")), "")]
+    }
+
+    /// For [`Remembered::forget`].
+    pub(crate) fn read_old(&self) -> RequestOp {
+        txn::first(self.0.between("forget/", format_args!("forget/{:016}", self.0.store.wall_ms())), MAX_BATCH)
+    }
+
+    pub(crate) async fn forget(&self, old: &RangeResponse) -> Result<(), Error> {
+        if old.kvs.is_empty() {
+            return Ok(());
+        }
+        let each = old.kvs.iter().map(|kv| {
+            let key = self.key(self.0.rest(kv).split_once('/').unwrap_or_default().1);
+            txn::instead_of(kv, vec![txn::delete(Keys::one(key))])
+        });
+        self.0.write_each(each.collect()).await.map(drop)
+    }
+}

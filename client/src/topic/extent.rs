@@ -1,0 +1,82 @@
+//! Which offsets a partition has, in *segments* that go whole: retention reads no record. Pure.
+
+use std::{collections::VecDeque, ops::Range};
+
+use serde::{Deserialize, Serialize};
+
+use super::TopicOptions;
+
+/// A segment is closed at this part of any limit, so there are some fifty at most.
+const SEGMENTS: u64 = 16;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Extent {
+    first: u64,
+    segments: VecDeque<Segment>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Segment {
+    records: u64,
+    bytes: u64,
+    began_ms: u64,
+}
+
+impl Extent {
+    pub(super) fn offsets(&self) -> Range<u64> {
+        self.first..self.first.saturating_add(self.sum(|segment| segment.records))
+    }
+
+    /// Makes room, and adds these. They are kept even if they alone are too many.
+    pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, keep: &TopicOptions) {
+        let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
+        while let Some(oldest) = self.segments.front() {
+            let fits = self.sum(|segment| segment.records).saturating_add(records) <= keep.keep_records
+                && self.sum(|segment| segment.bytes).saturating_add(bytes) <= keep.keep_bytes;
+            if fits && age_ms(oldest) <= keep.keep_ms.saturating_add(keep.keep_ms / SEGMENTS) {
+                break;
+            }
+            self.first = self.first.saturating_add(oldest.records);
+            self.segments.pop_front();
+        }
+        let is_open = |last: &Segment| {
+            last.records < keep.keep_records / SEGMENTS
+                && last.bytes <= keep.keep_bytes / SEGMENTS
+                && age_ms(last) <= keep.keep_ms / SEGMENTS
+        };
+        match self.segments.back_mut() {
+            Some(last) if is_open(last) => (last.records, last.bytes) = (last.records + records, last.bytes + bytes),
+            _ if records == 0 => {}
+            _ => self.segments.push_back(Segment { records, bytes, began_ms: now_ms }),
+        }
+    }
+
+    fn sum(&self, of: impl Fn(&Segment) -> u64) -> u64 {
+        self.segments.iter().map(of).fold(0, u64::saturating_add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A record of 10 bytes each millisecond.
+    #[test]
+    fn each_limit_holds_within_a_segment() {
+        let wide = TopicOptions::default();
+        for (keep, kept) in [
+            (TopicOptions { keep_records: 160, ..wide }, 150..=160),
+            (TopicOptions { keep_bytes: 1_600, ..wide }, 150..=160),
+            (TopicOptions { keep_ms: 160, ..wide }, 161..=171),
+        ] {
+            let mut extent = Extent::default();
+            for now_ms in 1..=1_000 {
+                extent.grow(1, 10, now_ms, &keep);
+                assert!(extent.offsets().end == now_ms && extent.segments.len() <= 17, "{extent:?}");
+                assert!(now_ms < 200 || kept.contains(&extent.offsets().count()), "{keep:?}: {extent:?}");
+            }
+            extent.grow(0, 0, u64::MAX, &keep);
+            assert_eq!(extent.offsets(), 1_000..1_000);
+        }
+    }
+}

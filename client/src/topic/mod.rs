@@ -1,0 +1,200 @@
+//! Records in the order of their partitions, read by groups of consumers.
+//!
+//! ```no_run
+//! # use conclave_client::{Client, Error, Session, topic::{Record, Topic, TopicOptions}};
+//! # async fn run(client: &Client, session: &Session) -> Result<(), Error> {
+//! let topic = Topic::declare(client, "orders", TopicOptions::default()).await?;
+//! topic.append(topic.partition_of(b"anna"), &[Record::new("anna", "paid")]).await?;
+//!
+//! let mut consumer = topic.consumer(session, "billing", "web-17").await?;
+//! loop {
+//!     let batch = consumer.poll(64).await?;
+//!     println!("{:?}", batch.records);
+//!     batch.commit().await?;
+//! }
+//! # }
+//! ```
+//!
+//! *Invariants*
+//! - The offsets of a partition have no gaps, and none is used twice.
+//! - A group's offset is moved only by who owns the partition, and only over what it was given.
+//! - A consumer that retention has overtaken is told so.
+//!
+//! Guarantees, costs, failures, and what belongs in Kafka: `docs/clients/recipes.md`.
+
+mod consumer;
+mod extent;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+pub use consumer::{Batch, Consumer, Progress};
+use extent::Extent;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    Error, Keys,
+    placement::{check_slots, slot_of},
+    store::{Attempts, Home, MAX_BATCH_BYTES, Store, decode, encode, require},
+    txn,
+};
+
+const RECIPE: &str = "topic";
+
+/// It stands in the store, and is read when the topic is opened. Limits are those of each partition; the oldest records go, about a
+/// sixteenth of the limit at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicOptions {
+    /// 16 by default. It cannot be changed.
+    pub partitions: u32,
+    /// 100,000.
+    pub keep_records: u64,
+    /// Of keys and values; 64 MiB.
+    pub keep_bytes: u64,
+    /// A week.
+    pub keep_ms: u64,
+}
+
+impl Default for TopicOptions {
+    fn default() -> Self {
+        Self { partitions: 16, keep_records: 100_000, keep_bytes: 64 << 20, keep_ms: 7 * 86_400_000 }
+    }
+}
+
+/// What is appended, and read.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Record {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: Bytes,
+}
+
+impl Record {
+    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self { key: key.into(), value: value.into() }
+    }
+}
+
+/// See [the module](self). Each method may also end as any call may.
+#[derive(Clone)]
+pub struct Topic {
+    home: Home,
+    options: TopicOptions,
+}
+
+impl Topic {
+    /// Makes the topic, or gives it these limits. All keys below `name/` are its own.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`], also if it has another number of partitions; [`Error::Foreign`].
+    pub async fn declare(store: &(impl Store + Clone), name: &str, options: TopicOptions) -> Result<Self, Error> {
+        check_slots("partitions", options.partitions)?;
+        require(options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0, "nothing would be kept")?;
+        let home = Home::new(store, name);
+        home.declare(RECIPE, json!(options), Some("partitions")).await?;
+        Ok(Self { home, options })
+    }
+
+    /// # Errors
+    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
+        let home = Home::new(store, name);
+        let options: TopicOptions = home.settings(RECIPE).await?;
+        check_slots("partitions", options.partitions).map(|()| Self { home, options })
+    }
+
+    /// Where records of this key go, so that they keep their order.
+    #[must_use]
+    pub fn partition_of(&self, key: &[u8]) -> u32 {
+        slot_of(key, self.options.partitions)
+    }
+
+    /// Appends up to [`MAX_BATCH`](crate::store::MAX_BATCH) records, all or none; the offset of the first.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`], [`Error::NoSuch`], [`Error::Contended`]: nothing was appended.
+    pub async fn append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
+        txn::check_batch(records.len())?;
+        self.change(partition, records).await
+    }
+
+    /// Drops what is too old. Each append does so for its partition; this is for a topic to which nobody appends.
+    ///
+    /// # Errors
+    /// [`Error::Contended`].
+    pub async fn trim(&self) -> Result<(), Error> {
+        for partition in 0..self.options.partitions {
+            self.change(partition, &[]).await?;
+        }
+        Ok(())
+    }
+
+    async fn change(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
+        let bytes: usize = records.iter().map(|record| record.key.len() + record.value.len()).sum();
+        if bytes > MAX_BATCH_BYTES {
+            return Err(Error::TooLarge { max_bytes: MAX_BATCH_BYTES });
+        }
+        let (home, key, mut attempts) = (&self.home, self.extent_key(partition)?, Attempts::default());
+        loop {
+            let (extent, seen) = home.get::<Extent>(&key).await?;
+            let mut extent = extent.unwrap_or_default();
+            let before = extent.offsets();
+            extent.grow(records.len() as u64, bytes as u64, home.store.wall_ms(), &self.options);
+            if extent.offsets() == before {
+                return Ok(before.end);
+            }
+            let put =
+                |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
+            let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
+            writes.push(txn::put(home.key(&key), encode(&extent)));
+            let dropped = before.start..extent.offsets().start;
+            writes.extend((!dropped.is_empty()).then(|| txn::delete(self.records(partition, dropped))));
+            if home.write(vec![txn::written_at(home.key(&key), seen)], writes).await?.is_some() {
+                return Ok(before.end);
+            }
+            attempts.again(&*home.store).await?;
+        }
+    }
+
+    /// Up to `most` records from an offset on, outside of any group; none at the end.
+    ///
+    /// # Errors
+    /// [`Error::Trimmed`]; [`Error::NoSuch`].
+    pub async fn read(&self, partition: u32, offset: u64, most: usize) -> Result<Vec<Record>, Error> {
+        txn::check_batch(most)?;
+        let wanted = [
+            self.home.one(self.extent_key(partition)?),
+            self.records(partition, offset..offset.saturating_add(most as u64)),
+        ];
+        let ([extent, records], _) = self.home.read(wanted.map(txn::read)).await?;
+        let first = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default().offsets().start;
+        if offset < first {
+            return Err(Error::Trimmed { partition, first });
+        }
+        let read = (offset..=u64::MAX).zip(&records.kvs).map(|(offset, kv)| {
+            if kv.key != self.record_key(partition, offset) {
+                return Err(Error::foreign(kv, "the record before it was deleted"));
+            }
+            Record::decode(kv.value.clone()).map_err(|error| Error::foreign(kv, error))
+        });
+        read.collect()
+    }
+
+    fn extent_key(&self, partition: u32) -> Result<String, Error> {
+        let is_there = partition < self.options.partitions;
+        is_there
+            .then(|| format!("extent/{partition:04}"))
+            .ok_or_else(|| Error::NoSuch(format!("partition {partition}")))
+    }
+
+    fn record_key(&self, partition: u32, offset: u64) -> Bytes {
+        self.home.key(format_args!("record/{partition:04}/{offset:020}"))
+    }
+
+    fn records(&self, partition: u32, offsets: Range<u64>) -> Keys {
+        Keys::between(self.record_key(partition, offsets.start), self.record_key(partition, offsets.end))
+    }
+}
