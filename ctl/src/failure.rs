@@ -53,7 +53,6 @@ impl Failure {
         Self { code, text: self.text.map(wrap), hints: self.hints }
     }
 
-    #[cfg(test)]
     pub(crate) fn text(&self) -> &str {
         self.text.as_deref().unwrap_or_default()
     }

@@ -29,6 +29,7 @@ mod measure;
 mod mirror;
 mod moving;
 mod quota;
+pub(crate) mod recipes;
 mod service;
 mod users;
 
@@ -114,6 +115,8 @@ pub(crate) enum Command {
     /// Services: who offers one, and where
     #[command(subcommand)]
     Service(Service),
+    #[command(flatten)]
+    Recipe(recipes::Recipe),
     /// What may lie below a prefix: keys, bytes, writes a second
     #[command(subcommand)]
     Quota(Quota),

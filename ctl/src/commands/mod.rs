@@ -36,6 +36,7 @@ mod auth;
 mod elect;
 mod lock;
 mod program;
+mod recipes;
 mod role;
 mod service;
 mod session;
@@ -107,6 +108,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Elect(args) => elect::run(globals, args).await,
         Command::Quota(command) => quota::run(globals, command).await,
         Command::Service(command) => service::run(globals, command).await,
+        Command::Recipe(command) => recipes::run(globals, command).await,
         Command::Status => status::run(globals).await,
         Command::Doctor(args) => doctor::run(globals, &args).await,
         Command::Top(args) => top::run(globals, &args).await,

@@ -27,7 +27,12 @@ const LOOK: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// With [`code::UNPROTECTED`] if it was stopped because the lock was about to be lost.
-pub(super) async fn run(held: &mut Held, mut command: Command) -> Result<(), Failure> {
+pub(super) async fn run(held: &mut Held, command: Command) -> Result<(), Failure> {
+    judge(supervise(held, command).await?)
+}
+
+/// The same for who goes on after a program that failed.
+pub(super) async fn supervise(held: &mut Held, mut command: Command) -> Result<ExitStatus, Failure> {
     let name = quote(command.get_program().as_encoded_bytes());
     let cannot = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
     let mut child = command.spawn().map_err(cannot)?;
@@ -36,7 +41,7 @@ pub(super) async fn run(held: &mut Held, mut command: Command) -> Result<(), Fai
     let mut end = spawn_blocking(move || child.wait());
     loop {
         tokio::select! {
-            ended = &mut end => return judge(ended.expect("it does not panic").map_err(cannot)?),
+            ended = &mut end => return ended.expect("it does not panic").map_err(cannot),
             () = held.term.nearly_over(ASK) => break,
             () = held.stop.asked_alone() => send(process, Signal::TERM),
         }
@@ -111,7 +116,7 @@ fn process(stat: &str) -> Option<(i32, i32)> {
     (state != "Z" && state != "X").then_some((process.parse().ok()?, parent))
 }
 
-fn judge(status: ExitStatus) -> Result<(), Failure> {
+pub(super) fn judge(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(code, format!("exit status {code}"))),

@@ -1,9 +1,9 @@
 //! What is held as long as this command runs: by a session, whose holder knows until when nobody else can have it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_client::SessionOptions;
+use conclave_client::{SessionOptions, queue::Claim};
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -29,12 +29,19 @@ pub(super) struct Held {
 pub(super) struct Term {
     session: conclave_client::Session,
     ttl: Duration,
+    /// A job that is run, and its visibility time-out.
+    pub(super) claim: Option<(Arc<Claim>, Duration)>,
 }
 
 impl Term {
     /// Comes back when others may have it within this part of its TTL.
     pub(super) async fn nearly_over(&self, part: u32) {
-        self.session.unprotected_within(self.ttl / part).await;
+        let session = self.session.unprotected_within(self.ttl / part);
+        let Some((claim, visibility)) = &self.claim else { return session.await };
+        tokio::select! {
+            () = session => {}
+            () = claim.unprotected_within(*visibility / part) => {}
+        }
     }
 }
 
@@ -79,8 +86,12 @@ impl Held {
             let client = session.config.options().connect().await?;
             conclave_client::Session::begin(&client, options).await
         };
-        let term = Term { session: begun.await.map_err(Fault::from)?, ttl };
+        let term = Term { session: begun.await.map_err(Fault::from)?, ttl, claim: None };
         Ok(Self { client: session.client(), term, stop })
+    }
+
+    pub(super) fn session(&self) -> &conclave_client::Session {
+        &self.term.session
     }
 
     /// What is put with it goes when the session ends.

@@ -1,0 +1,42 @@
+//! `flag`.
+
+use conclave_client::{Flag, Flags, Ramp, store::Store};
+
+use super::{Desk, show};
+use crate::{cli::recipes::Flag as Command, failure::Failure};
+
+pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
+    let (Command::Set { name, .. }
+    | Command::Remove { name, .. }
+    | Command::List { name }
+    | Command::Test { name, .. }) = &command;
+    let (flags, now_ms) = (Flags::open(&desk.client, name).await?, desk.client.wall_ms());
+    let all = flags.config().current().value;
+    match command {
+        Command::Set { flag, percent, over, always, never, .. } => {
+            let before = all.get(&flag).cloned().unwrap_or_default();
+            let ramp = over.map(|ms| Ramp {
+                from_percent: before.percent_at(now_ms),
+                begins_ms: now_ms,
+                ends_ms: now_ms + u64::from(ms),
+            });
+            let (always, never) = (
+                always.map_or(before.always, FromIterator::from_iter),
+                never.map_or(before.never, FromIterator::from_iter),
+            );
+            Ok(flags.set(&flag, Some(Flag { percent, ramp, always, never })).await?)
+        }
+        Command::Remove { flag, .. } => Ok(flags.set(&flag, None).await?),
+        Command::List { .. } => all.iter().try_for_each(|(name, flag)| {
+            show!(
+                desk,
+                flag = name,
+                percent = flag.percent_at(now_ms),
+                goal = flag.percent,
+                always = flag.always,
+                never = flag.never
+            )
+        }),
+        Command::Test { flag, subject, .. } => show!(desk, on = flags.is_on(&flag, &subject)),
+    }
+}

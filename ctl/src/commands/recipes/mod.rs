@@ -1,0 +1,150 @@
+//! Queues, topics, rings and their like, by the client library. Each thing that is shown is one line: `name=value`, or JSON.
+
+mod flag;
+mod queue;
+mod ring;
+mod running;
+mod topic;
+
+use std::{
+    ffi::OsString,
+    io::{self, BufRead, BufReader, Read},
+};
+
+use bytes::Bytes;
+use conclave_client::{
+    Client, Error, Rate, RateLimiter,
+    commit::{Saga, TwoPhase},
+    placement::Assigner,
+    store::{MAX_BATCH, MAX_BATCH_BYTES},
+};
+use serde_json::{Value, json};
+
+use super::{Session, bytes};
+use crate::{
+    cli::{Globals, recipes::Recipe},
+    client::Fault,
+    failure::Failure,
+    print::{Format, emit},
+};
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Fault::from(error).into()
+    }
+}
+
+struct Desk {
+    session: Session,
+    client: Client,
+}
+
+pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failure> {
+    let session = Session::new(globals)?;
+    if !matches!(session.printer.format, Format::Simple | Format::Json) {
+        return Err(session.printer.format.not_supported());
+    }
+    let desk = Desk { client: session.config.options().connect().await?, session };
+    let client = &desk.client;
+    match command {
+        Recipe::Queue(command) => queue::run(&desk, command).await,
+        Recipe::Topic(command) => topic::run(&desk, command).await,
+        Recipe::Ring(command) => ring::run(&desk, command).await,
+        Recipe::Flag(command) => flag::run(&desk, command).await,
+        Recipe::Cron { name, schedule, program } => running::cron(&desk, &name, schedule, &program).await,
+        Recipe::Throttle { name, permits, per_ms, burst, now } => {
+            let limiter = RateLimiter::declare(client, &name, Rate { permits, per_ms, burst }).await?;
+            Ok(if now { limiter.try_acquire(1).await } else { limiter.acquire(1).await }?)
+        }
+        Recipe::Shards { name } => {
+            (0..).zip(Assigner::open(client, &name).await?.owners().await?).try_for_each(|(shard, owner)| {
+                let (owner, token) = owner.map(|owner| (owner.name, owner.token)).unzip();
+                show!(desk, shard = shard, owner = owner, token = token)
+            })
+        }
+        Recipe::Transactions { name } => TwoPhase::unfinished(client, &name).await?.iter().try_for_each(|one| {
+            show!(
+                desk,
+                id = one.id,
+                stage = one.state.stage,
+                driven = one.is_driven,
+                participants = one.state.participants,
+                waiting = one.state.waiting
+            )
+        }),
+        Recipe::Sagas { name } => Saga::unfinished(client, &name).await?.iter().try_for_each(|one| {
+            show!(
+                desk,
+                id = one.id,
+                driven = one.is_driven,
+                done = one.state.outputs.len(),
+                failure = one.state.failure,
+                setback = one.state.setback
+            )
+        }),
+    }
+}
+
+macro_rules! show {
+    ($desk:expr, $($name:ident = $value:expr),+) => {
+        $desk.show(&[$((stringify!($name), serde_json::json!($value))),+])
+    };
+}
+use show;
+
+impl Desk {
+    fn show(&self, fields: &[(&str, Value)]) -> Result<(), Failure> {
+        let plain = |(name, value): &(&str, Value)| match value {
+            Value::Null => None,
+            Value::String(word) if word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') => {
+                Some(format!("{name}={word}"))
+            }
+            _ => Some(format!("{name}={value}")),
+        };
+        let line = match self.session.printer.format {
+            Format::Json => fields.iter().cloned().collect::<Value>().to_string(),
+            _ => fields.iter().filter_map(plain).collect::<Vec<_>>().join(" "),
+        };
+        emit(format!("{line}\n").as_bytes())
+    }
+}
+
+/// Text, or else a list of numbers: nothing is lost.
+fn text(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| json!(bytes), |text| json!(text))
+}
+
+/// The word, or else the lines of the standard input: together as far as they have come together.
+async fn each_batch(
+    word: Option<OsString>,
+    mut send: impl AsyncFnMut(Vec<Bytes>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    if let Some(word) = word {
+        return send(vec![bytes(word)]).await;
+    }
+    let mut input = BufReader::new(io::stdin());
+    loop {
+        let read = tokio::task::spawn_blocking(move || (lines(&mut input), input)).await.expect("it does not panic");
+        input = read.1;
+        match read.0? {
+            batch if batch.is_empty() => return Ok(()),
+            batch => send(batch).await?,
+        }
+    }
+}
+
+/// A line that is too long comes back so, and is refused.
+fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
+    let mut batch: Vec<Bytes> = Vec::new();
+    while batch.is_empty()
+        || (batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n'))
+    {
+        let mut line = Vec::new();
+        if input.take(MAX_BATCH_BYTES as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        line.pop_if(|last| *last == b'\n');
+        batch.push(line.into());
+    }
+    Ok(batch)
+}

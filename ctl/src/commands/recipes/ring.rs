@@ -1,0 +1,34 @@
+//! `ring`.
+
+use conclave_client::{
+    Error,
+    placement::{Ring, slot_of},
+};
+
+use super::{Desk, bytes, show};
+use crate::{cli::recipes::Ring as Command, failure::Failure};
+
+pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
+    let open = async |name: String| Ring::open(&desk.client, &name).await;
+    let moves = match command {
+        Command::Create { name, slots } => return Ok(Ring::declare(&desk.client, &name, slots).await.map(drop)?),
+        Command::Plan { name, nodes, dry_run } => {
+            let (ring, nodes) = (open(name).await?, nodes.into_iter().collect());
+            if dry_run { ring.placement().await?.planned(&nodes).moves() } else { ring.plan(&nodes).await? }
+        }
+        Command::Moves { name } => open(name).await?.placement().await?.moves(),
+        Command::Moved { name, slot, node } => {
+            let ring = open(name).await?;
+            let planned = ring.placement().await?.moves().into_iter().find(|one| one.slot == slot && one.to == node);
+            return Ok(ring
+                .moved(&[planned.ok_or_else(|| Error::NoSuch(format!("move of slot {slot} to {node}")))?])
+                .await?);
+        }
+        Command::Owner { name, placed } => {
+            let (ring, key) = (open(name).await?, bytes(placed));
+            let placement = ring.placement().await?;
+            return show!(desk, slot = slot_of(&key, ring.slots()), owner = placement.owner(&key));
+        }
+    };
+    moves.iter().try_for_each(|one| show!(desk, slot = one.slot, from = one.from, to = one.to))
+}

@@ -1,0 +1,70 @@
+//! `topic`.
+
+use conclave_client::{
+    store::MAX_BATCH,
+    topic::{Record, Topic, TopicOptions},
+};
+
+use super::{Desk, bytes, each_batch, running::next, show, text};
+use crate::{cli::recipes::Topic as Command, commands::session::Held, failure::Failure};
+
+const TTL_S: i64 = 10;
+
+pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
+    let open = async |name: String| Topic::open(&desk.client, &name).await;
+    match command {
+        Command::Create { name, partitions, keep_records, keep_bytes, keep_for } => {
+            let keep_ms = keep_for.as_millis().try_into().unwrap_or(u64::MAX);
+            Topic::declare(&desk.client, &name, TopicOptions { partitions, keep_records, keep_bytes, keep_ms }).await?;
+        }
+        Command::Append { name, record_key, value } => {
+            let (topic, key) = (open(name).await?, bytes(record_key));
+            let partition = topic.partition_of(&key);
+            each_batch(value, async |values| {
+                let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
+                let first = topic.append(partition, &records).await?;
+                (first..).take(records.len()).try_for_each(|offset| show!(desk, partition = partition, offset = offset))
+            })
+            .await?;
+        }
+        Command::Consume { name, group, count } => {
+            consume(desk, &open(name).await?, &group, count.unwrap_or(usize::MAX)).await?
+        }
+        Command::Status { name, group } => {
+            let topic = open(name).await?;
+            let owners = match &group {
+                Some(group) => topic.group(group)?.owners().await?,
+                None => Vec::new(),
+            };
+            for (partition, at) in topic.progress(group.as_deref().unwrap_or_default()).await?.iter().enumerate() {
+                let lag = group.as_ref().map(|_| at.kept.end.saturating_sub(at.committed.unwrap_or(at.kept.start)));
+                let consumer = owners.get(partition).and_then(|owner| Some(&owner.as_ref()?.name));
+                show!(
+                    desk,
+                    partition = partition,
+                    first = at.kept.start,
+                    end = at.kept.end,
+                    lag = lag,
+                    consumer = consumer
+                )?;
+            }
+        }
+        Command::Seek { name, group, partition, offset } => open(name).await?.seek(&group, partition, offset).await?,
+        Command::Trim { name } => open(name).await?.trim().await?,
+    }
+    Ok(())
+}
+
+async fn consume(desk: &Desk, topic: &Topic, group: &str, mut left: usize) -> Result<(), Failure> {
+    let mut held = Held::new(&desk.session, TTL_S).await?;
+    let mut consumer = topic.consumer(held.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
+    while left > 0 {
+        let Some(batch) = next(&mut held.stop, async || consumer.poll(left.min(MAX_BATCH)).await).await? else { break };
+        for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
+            show!(desk, partition = batch.partition.number(), offset = offset, key = text(key), value = text(value))?;
+        }
+        left -= batch.records.len();
+        batch.commit().await?;
+    }
+    held.give_back().await
+}
