@@ -2,7 +2,7 @@
 # install), honours CARGO_TARGET_DIR, and may be run from anywhere with `make -C`.
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks apiserver scale size release format
+.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks queues apiserver scale size release format
 
 help: ## What can be done here
 	@echo 'Conclave: a coordination service that speaks the etcd v3 API.'
@@ -74,6 +74,9 @@ availability: ## Members killed, moved, cut off, with a slow disk, under storms:
 
 locks: ## Locks from hand to hand against etcd's client library on etcd, long lines, holders that are killed
 	@scripts/measure.sh locks
+
+queues: ## A million jobs with workers that are killed, a topic, shards from hand to hand
+	@scripts/measure.sh queues
 
 apiserver: ## A real Kubernetes that stores in Conclave, and in etcd: nothing lost, and what it costs
 	@scripts/measure.sh apiserver

@@ -134,3 +134,76 @@ fn settings() -> Result<()> {
     ensure!(follows.line()? == "Settings { timeout_ms: 500, retries: 3 }", "the one before");
     Ok(())
 }
+
+#[test]
+fn jobs() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let (all, mut done, mut crashes) = (Example::start("jobs", &server, &[])?, Vec::new(), 0);
+    loop {
+        match all.line()? {
+            line if line.contains("did job") => done.push(number(&line)?),
+            line if line.contains("crashes") => crashes += 1,
+            _ => break,
+        }
+    }
+    done.sort_unstable();
+    ensure!(crashes == 10 && done.iter().copied().eq(1..=100), "{crashes} crashes, done: {done:?}");
+    Ok(())
+}
+
+#[test]
+fn transfer() -> Result<()> {
+    let (server, folder) = (Server::start(Kind::Conclave, &Options::default())?, tempfile::tempdir()?);
+    let mut lines = Vec::new();
+    for _ in 0..10 {
+        let banks = Example::start("transfer", &server, &[&folder.path().to_string_lossy()])?;
+        let (first, began, second) = (banks.line()?, Instant::now(), banks.line()?);
+        // Somewhere in the third.
+        lines.extend(
+            [first, second].into_iter().chain(banks.lines.recv_timeout(began.elapsed().mul_f32(rand::random()))),
+        );
+    }
+    ensure!(lines.iter().all(|line| line.ends_with("= 200")) && lines.concat().contains("Committed"), "{lines:#?}");
+    Ok(())
+}
+
+#[test]
+fn shards() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let mut lines = Vec::new();
+    let mut counts = |instance: &Example, shards: usize| {
+        let (mut heard, until) = (std::collections::BTreeSet::new(), Instant::now() + PATIENCE);
+        while heard.len() < shards {
+            ensure!(Instant::now() < until, "only {heard:?}");
+            let line = instance.line()?;
+            heard.insert(line[.."shard 0".len()].to_owned());
+            lines.push(line);
+        }
+        Ok(())
+    };
+    let anna = Example::start("shards", &server, &["anna"])?;
+    counts(&anna, 8)?;
+    let bert = Example::start("shards", &server, &["bert"])?;
+    counts(&bert, 4)?;
+    let rest = anna.kill()?;
+    counts(&bert, 8)?;
+    lines.extend(rest);
+    lines.sort();
+    ensure!(lines.is_sorted_by(|a, b| a < b), "a count was told twice: {lines:#?}");
+    Ok(())
+}
+
+#[test]
+fn cron() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let (mut leader, mut lines) = (Example::start("cron", &server, &[])?, Vec::new());
+    for _ in 0..3 {
+        lines.push(leader.line()?);
+        let next = Example::start("cron", &server, &[])?;
+        lines.push(leader.line()?);
+        lines.extend(std::mem::replace(&mut leader, next).kill()?);
+    }
+    let times = lines.iter().map(|line| number(line)).collect::<Result<Vec<_>>>()?;
+    ensure!(times.is_sorted_by(|a, b| a < b), "a time was run twice: {lines:#?}");
+    Ok(())
+}

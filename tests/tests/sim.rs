@@ -46,3 +46,28 @@ fn a_cluster_comes_back_when_all_lose_their_last_batch() {
     assert!(all.last_batches_lost >= 10, "all members lost their last batch in {} power losses", all.last_batches_lost);
     assert!(all.acknowledged > 1_000, "{} writes were acknowledged", all.acknowledged);
 }
+
+fn with_recipes(seeds: std::ops::Range<u64>) {
+    let mut all = Counts::default();
+    for seed in seeds {
+        println!("seed {seed}");
+        let options = Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
+        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
+        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "two traces");
+        all.add(&counts);
+    }
+    print!("{}", all.report());
+    let Counts { jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run, .. } = all;
+    assert!(![jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run].contains(&0));
+}
+
+#[test]
+fn recipes_hold_through_pauses_and_partitions() {
+    with_recipes(1..9);
+}
+
+#[test]
+#[ignore = "long: 200 seeds"]
+fn recipes_hold_in_many_seeds() {
+    with_recipes(9..209);
+}

@@ -20,6 +20,7 @@ mod failover;
 mod guarded;
 pub mod locks;
 pub mod one;
+pub mod queues;
 mod sample;
 pub mod size;
 mod storms;

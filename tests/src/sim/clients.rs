@@ -99,6 +99,10 @@ pub(super) enum Asker {
         stream: u64,
         asked_ms: u64,
     },
+    Tenant {
+        session: i64,
+        call: u64,
+    },
     Nobody,
 }
 
@@ -110,6 +114,7 @@ impl fmt::Display for Asker {
             Self::Newcomer { place, .. } => write!(f, "newcomer m{}", place + 1),
             Self::Holder { at, .. } => write!(f, "holder {at}"),
             Self::Stream { at, stream, .. } => write!(f, "stream {stream} of holder {at}"),
+            Self::Tenant { session, .. } => write!(f, "tenant {session:x}"),
             Self::Nobody => write!(f, "nobody"),
         }
     }
@@ -389,8 +394,10 @@ impl World {
             Answer::Write { reply: Err(error), .. } => self.refused_rights(pending.by, *error),
             _ => {}
         }
-        if let Asker::Holder { at, life } = pending.by {
-            self.holder_answered(at, life, Some(&answer));
+        match pending.by {
+            Asker::Holder { at, life } => self.holder_answered(at, life, Some(&answer)),
+            Asker::Tenant { session, call } => self.tenant_answered(session, call, Some(&answer)),
+            _ => {}
         }
         self.see(&Seen::Answered(write.op, answer));
         self.go_on(pending.by, true);
@@ -452,7 +459,8 @@ impl World {
             Asker::Newcomer { place, life } => return self.ask_again(place, life),
             Asker::Holder { at, life } if !well => return self.holder_answered(at, life, None),
             Asker::Stream { at, life, stream, .. } if !well => return self.not_renewed(at, (life, stream)),
-            Asker::Holder { .. } | Asker::Stream { .. } | Asker::Nobody => return,
+            Asker::Tenant { session, call } if !well => return self.tenant_answered(session, call, None),
+            Asker::Holder { .. } | Asker::Stream { .. } | Asker::Tenant { .. } | Asker::Nobody => return,
         };
         self.clients[client].busy = false;
         if well {

@@ -37,6 +37,8 @@ macro_rules! counts {
     (@due many, $sole:ident, $runs:expr) => { !$sole };
     // What needs a rare option and a rare moment.
     (@due seldom, $sole:ident, $runs:expr) => { !$sole && $runs >= CAMPAIGN };
+    // One seed in twenty has them.
+    (@due with_recipes, $sole:ident, $runs:expr) => { $runs >= 4 * CAMPAIGN };
     // It takes seven seconds without a leader, or more clients than there are.
     (@due rarely, $sole:ident, $runs:expr) => { false };
 }
@@ -137,11 +139,17 @@ counts! {
     watch_filtered: "answers to watchers that want one kind of change", always;
     watch_future: "watchers of what was yet to come", always;
     watch_installed: "watchers whose member put in the state of another one", many;
-    sessions: "sessions begun", rarely;
-    sessions_moved: "sessions that went on by another stream", rarely;
-    streams_broken: "streams of sessions that broke, of which the leader was told", rarely;
-    locks_held: "turns with the lock", rarely;
+    sessions: "sessions begun", seldom;
+    sessions_moved: "sessions that went on by another stream", seldom;
+    streams_broken: "streams of sessions that broke, of which the leader was told", seldom;
+    locks_held: "turns with the lock", seldom;
     locks_early: "turns with the lock before the log says that it was given back", rarely;
+    jobs_again: "jobs that were claimed again", with_recipes;
+    records_again: "records that were handled again", with_recipes;
+    shards_gained: "shards that got an owner", with_recipes;
+    fenced: "writes of former owners and claims, refused", with_recipes;
+    commits_recovered: "transactions that a recovery went on with", with_recipes;
+    times_run: "times of a schedule", with_recipes;
     watch_resumed: "watchers that went on elsewhere or after a crash", always;
     watchers_compacted: "watchers told of a compaction", always;
     leases_renewed: "leases renewed", always;

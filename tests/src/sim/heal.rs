@@ -82,6 +82,7 @@ impl World {
             && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&there))
             && self.clients.iter().all(super::clients::Client::is_done)
             && self.holders.iter().all(Holder::is_done)
+            && self.tenants.are_done()
             && self.members().all(|machine| {
                 machine.member.as_ref().is_some_and(|member| {
                     member.standing.leader.is_some()

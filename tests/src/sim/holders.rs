@@ -104,6 +104,11 @@ impl Holder {
         self.owed == 0 && self.session.is_none() && !self.busy
     }
 
+    /// Its session, and until when that is safe.
+    pub(super) fn promise(&self) -> Option<(i64, u64)> {
+        Some((self.session?.0, self.pulse.safe_until_ms()))
+    }
+
     /// Its token, if it believes that nobody else has the lock.
     fn believes(&self, now_ms: u64) -> Option<Revision> {
         match self.lock {
@@ -127,7 +132,7 @@ impl Holder {
 }
 
 impl World {
-    fn true_ms(&self) -> u64 {
+    pub(super) fn true_ms(&self) -> u64 {
         self.schedule.now_us() / 1_000
     }
 
@@ -135,7 +140,7 @@ impl World {
     pub(super) fn holder(&mut self, at: usize) {
         let later = self.rng.random_range(BEAT_US / 2..=BEAT_US * 3 / 2);
         self.schedule.after(later, Task::Holder(at));
-        if self.healing && self.holders[at].owed == 0 {
+        if self.healing && self.holders[at].owed == 0 && self.tenants.are_done() {
             return self.abandon(at);
         }
         let (now_ms, holder) = (self.true_ms(), &self.holders[at]);
@@ -143,6 +148,7 @@ impl World {
         match (holder.session, &holder.hold) {
             (None, _) if holder.busy => {}
             (None, _) => self.begin_session(at),
+            (Some(session), _) if self.tenants.is_paused(session.0, now_ms) => {}
             (Some(_), _) if is_silent || (!self.healing && self.rng.random_ratio(1, 200)) => self.abandon(at),
             (Some(_), None) => self.reopen(at),
             // Its link is cut.
@@ -342,6 +348,12 @@ impl World {
         self.break_stream(at);
         let holder = &mut self.holders[at];
         *holder = Holder { life: holder.life + 1, owed: holder.owed, ..Holder::new() };
+    }
+
+    pub(super) fn abandon_session(&mut self, session: i64) {
+        if let Some(at) = self.holders.iter().position(|holder| holder.session == Some(LeaseId(session))) {
+            self.abandon(at);
+        }
     }
 
     /// The member of their streams has died.

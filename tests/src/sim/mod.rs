@@ -68,6 +68,7 @@ mod nemesis;
 mod newcomers;
 mod operator;
 mod shrink;
+mod tenants;
 mod turns;
 mod users;
 mod watcher;

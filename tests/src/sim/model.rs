@@ -139,12 +139,9 @@ impl Model {
     /// What the alarms that stand forbid: 1 is no space, 2 corrupt.
     fn refuse(&self, command: &Kind) -> Result<(), Error> {
         let stands = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
-        let writes = |txn: &pb::TxnRequest| {
-            txn.success.iter().chain(&txn.failure).any(|op| matches!(op.request, Some(Request::RequestPut(_))))
-        };
         let (changes, adds) = match command {
             Kind::Put(_) | Kind::PutNumbered(_) | Kind::LeaseGrant(_) => (true, true),
-            Kind::Txn(txn) => (true, writes(txn)),
+            Kind::Txn(txn) => (true, may_put(txn)),
             Kind::DeleteRange(_) | Kind::Compact(_) | Kind::LeaseRevoke(_) | Kind::LeaseExpire(_) => (true, false),
             _ => (false, false),
         };
@@ -352,12 +349,20 @@ impl Model {
 
     fn range(&self, range: &pb::RangeRequest) -> pb::RangeResponse {
         let wanted = KeyRange::parse(&range.key, &range.range_end);
-        let kvs = match range.revision {
+        let mut kvs = match range.revision {
             0 => self.matching(|kv| wanted.contains(&kv.key)),
             past => self.read(&wanted, Revision(past)),
         };
         let count = i64::try_from(kvs.len()).expect("few keys");
-        pb::RangeResponse { header: self.header(), kvs, more: false, count }
+        let more = (1..count).contains(&range.limit);
+        kvs.truncate(if range.count_only {
+            0
+        } else if more {
+            range.limit as usize
+        } else {
+            kvs.len()
+        });
+        pb::RangeResponse { header: self.header(), kvs, more, count }
     }
 
     /// For every key of the range; none is like one that was never written.
@@ -370,6 +375,13 @@ impl Model {
             kvs.iter().all(|kv| holds_for(kv, compare))
         }
     }
+}
+
+fn may_put(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestTxn(nested)) => may_put(nested),
+        request => matches!(request, Some(Request::RequestPut(_))),
+    })
 }
 
 fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {

@@ -5,8 +5,8 @@ use conclave_server::snapshot::CHUNK_BYTES;
 use rand::{Rng, RngExt};
 
 /// What goes on all the time beside misfortunes, by the names of [`Options`].
-pub const BACKGROUND: [&str; 10] =
-    ["users", "alarms", "changes", "stalls", "loss", "duplicates", "reorder", "rot", "archives", "log_cuts"];
+pub const BACKGROUND: [&str; 11] =
+    ["users", "alarms", "changes", "stalls", "loss", "duplicates", "reorder", "rot", "archives", "log_cuts", "recipes"];
 
 /// All of it derives from the seed, and is printed with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,8 @@ pub struct Options {
     pub alarms: bool,
     /// Authentication is turned on, and rights change.
     pub users: bool,
+    /// Services use queues, topics and their like: in every eighth seed, if clocks run alike.
+    pub recipes: bool,
     /// Mean time between what an operator does.
     pub change_ms: u64,
     /// Size of an archive's chunks: small ones make many of a small state.
@@ -119,13 +121,16 @@ impl Options {
             users: rng.random_bool(0.3),
             leaps: rng.random_bool(0.4),
             levels: rng.random_bool(0.25),
+            recipes: false,
         }
     }
 
     /// One of [`BACKGROUND`].
     pub(super) fn turn_off(&mut self, name: &str) {
-        let Self { users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, .. } = self;
-        let all = [users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts];
+        let Self {
+            users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, recipes, ..
+        } = self;
+        let all = [users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, recipes];
         BACKGROUND.into_iter().zip(all).for_each(|(one, is_on)| *is_on &= one != name);
     }
 

@@ -76,6 +76,8 @@ pub(super) enum Task {
     Watcher(usize),
     /// A client that takes a lock in turns does the next thing.
     Holder(usize),
+    /// Those who use recipes go on.
+    Tenants,
     /// It says by its stream that it lives.
     Beat {
         at: usize,

@@ -30,6 +30,7 @@ use super::{
     picture::Picture,
     schedule::{Schedule, Task, Thread},
     seen::Seen,
+    tenants::Tenants,
     trace::Trace,
     watcher::Watcher,
 };
@@ -53,6 +54,7 @@ pub struct World {
     pub(super) watchers: Vec<Watcher>,
     pub(super) leases: Leases,
     pub(super) holders: Vec<Holder>,
+    pub(super) tenants: Tenants,
     /// Places in the line that were given back by way of a member.
     pub(super) released: BTreeSet<(usize, Revision, Bytes)>,
     pub(super) slow: Option<SlowReader>,
@@ -80,6 +82,7 @@ impl World {
     pub fn new(seed: u64, members: Option<usize>, trace: bool) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let options = Options::draw(&mut rng, members);
+        let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
         Self::with(seed, options, rng, trace)
     }
 
@@ -118,6 +121,7 @@ impl World {
             watchers,
             leases: Leases::new(options.reused_leases),
             holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::new()).collect(),
+            tenants: Tenants::default(),
             released: BTreeSet::new(),
             slow: None,
             troubles: BTreeMap::new(),
@@ -163,6 +167,7 @@ impl World {
             self.carry_out(task);
         }
         self.heal();
+        self.close_books();
         self.sum_up();
     }
 
@@ -193,6 +198,9 @@ impl World {
         }
         for holder in 0..self.holders.len() {
             self.schedule.after(2_000_000, Task::Holder(holder));
+        }
+        if self.options.recipes {
+            self.schedule.after(2_000_000, Task::Tenants);
         }
         self.schedule.after(1_000, Task::PastRead);
         if self.options.changes || self.options.alarms || self.options.users {
@@ -246,6 +254,7 @@ impl World {
             Task::Archive(transfer) => self.carry_archive(transfer),
             Task::Watcher(watcher) => self.watcher(watcher),
             Task::Holder(holder) => self.holder(holder),
+            Task::Tenants => self.tenants(),
             Task::Beat { at, life, stream, number } => self.beat_arrives(at, life, stream, number),
             Task::Promise { at, life, stream, number, safe_ms } => {
                 self.promise_arrives(at, (life, stream), number, safe_ms);
@@ -351,6 +360,7 @@ impl World {
     /// If an invariant is broken.
     #[track_caller]
     pub(super) fn see(&mut self, seen: &Seen) {
+        self.tenants.see(seen);
         if let Some(recorded) = &mut self.recorded {
             recorded.push(seen.clone());
         }

@@ -2,18 +2,23 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod committing;
 mod configuring;
 mod counting;
 mod link;
 mod meeting;
+mod sharing;
+mod steps;
+mod working;
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, process::Command, time::Duration};
 
 use conclave_client::{Client, Options, Session, SessionOptions};
 use conclave_proto::etcdserverpb::{
     CompactionRequest, LeaseRevokeRequest, PutRequest, kv_client::KvClient, lease_client::LeaseClient,
 };
-use conclave_tests::process::{Kind, Server};
+use conclave_tests::process::{Kind, Server, conclavectl, run_to_end};
+use futures::future::{LocalBoxFuture, select_all};
 use link::Link;
 
 /// Longer than anything takes here; what waits for so long waits for ever.
@@ -48,6 +53,21 @@ impl Store {
         Session::begin(&self.client, options).await.unwrap()
     }
 
+    /// One that no busy machine puts in jeopardy.
+    async fn lasting(&self) -> Session {
+        Session::begin(&self.client, SessionOptions { ttl: FOR_EVER, grace: FOR_EVER / 2, delay: Duration::ZERO })
+            .await
+            .unwrap()
+    }
+
+    /// What `conclavectl` prints for a line of a shell, or its error.
+    async fn ctl(&self, line: &str) -> Result<String, String> {
+        let mut shell = Command::new("bash");
+        shell.arg("-c").arg(format!("\"$0\" --endpoints={} {line}", self.endpoint)).arg(conclavectl().unwrap());
+        let ended = tokio::task::spawn_blocking(|| run_to_end(shell)).await.unwrap().unwrap();
+        if ended.status.success() { Ok(ended.stdout) } else { Err(ended.stderr) }
+    }
+
     /// Ends a session as if it had not been heard of: its holder is not asked.
     async fn end(&self, session: &Session) {
         let mut leases = LeaseClient::connect(self.endpoint.clone()).await.unwrap();
@@ -71,6 +91,22 @@ impl Store {
 
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(FOR_EVER, future).await.unwrap_or_else(|_| panic!("waited for ever: {what}"))
+}
+
+/// Waits for something while others go on, of whom none may end.
+async fn drive<T>(others: &mut [LocalBoxFuture<'_, ()>], wanted: impl Future<Output = T>) -> T {
+    tokio::select! {
+        done = soon("what others bring about", wanted) => done,
+        ((), which, _) = select_all(others) => panic!("number {which} has ended"),
+    }
+}
+
+/// A million of them: `make queues`.
+#[test]
+fn no_job_is_lost_with_workers_that_are_killed() {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_queues"));
+    program.args(["--jobs=5000", "--batch=16"]).env("CONCLAVE_BIN", Kind::Conclave.program().unwrap());
+    assert!(program.status().unwrap().success());
 }
 
 /// Every recipe by the helpers of Conclave, and by the means of any etcd.
@@ -109,4 +145,23 @@ recipes! {
     meeting::who_dies_in_a_round_is_not_waited_for,
     meeting::who_dies_while_it_waits_is_told,
     meeting::several_locks_in_any_order_do_not_block_each_other,
+    working::jobs_come_by_priority_order_and_time,
+    working::a_queue_refuses_what_does_not_fit,
+    working::poison_ends_as_a_dead_letter_and_alone,
+    working::a_slow_worker_loses_its_job,
+    working::all_claims_of_a_dead_worker_come_back,
+    working::an_empty_queue_costs_nothing,
+    working::a_group_handles_all_in_order_and_moves_little,
+    working::who_is_overtaken_by_retention_is_told,
+    committing::all_or_none_with_a_fault_at_each_step,
+    committing::a_recovery_may_crash_at_each_step,
+    committing::what_is_blocked_says_so,
+    committing::the_time_out_rule_is_right_unless_they_are_cut_apart,
+    committing::a_saga_goes_on_after_a_crash_at_each_step,
+    sharing::shards_move_when_their_owner_has_let_go,
+    sharing::a_ring_moves_by_plan_and_caches_follow,
+    sharing::stm_runs_again_as_its_isolation_says,
+    sharing::many_share_one_rate,
+    sharing::all_by_the_command_line,
+    sharing::keys_are_as_their_page_says,
 }

@@ -46,7 +46,12 @@ impl Invariant for Once {
                         format!("request {sequence} of m{member} executes at {first} and {index}")
                     })?;
                 }
-                for change in decided.changes.iter().filter(|change| !change.kv.value.is_empty()) {
+                // Recipes write the same values again and again.
+                let others = decided
+                    .changes
+                    .iter()
+                    .filter(|change| !change.kv.key.starts_with(crate::sim::tenants::KEYS.as_bytes()));
+                for change in others.filter(|change| !change.kv.value.is_empty()) {
                     let unique = unique_of(&change.kv.value);
                     must(!self.refused.contains(&unique), || format!("a refused request executes at {index}"))?;
                     let first = *self.written.entry(unique).or_insert(index);

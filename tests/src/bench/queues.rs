@@ -1,0 +1,267 @@
+//! The client library's queue, topic and assigner, the same code on Conclave and on etcd. Workers are processes, and are killed.
+
+use std::{
+    fmt::Write,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Child, Command},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{
+    Client, Error, Options as Reach, Session, SessionOptions,
+    placement::{Assigner, Member},
+    queue::{Job, Length, Queue, QueueOptions},
+    topic::{Record, Topic, TopicOptions},
+};
+use futures::future::try_join_all;
+use serde_json::{Value, json};
+
+use super::{background::lasting, commit, cpu::seconds_of, machine, rank};
+use crate::process::{Kind, Options, Server};
+
+const WORKERS: usize = 4;
+const BODY_BYTES: usize = 100;
+const SHARDS: usize = 64;
+const HAND_OVERS: usize = 10;
+/// With no job done for so long something is wrong.
+const STUCK: Duration = Duration::from_secs(120);
+
+async fn begin(url: &str) -> Result<(Client, Session)> {
+    let client = Reach::new([url]).connect().await?;
+    let session = Session::begin(&client, SessionOptions { ttl: Duration::from_secs(2), ..Default::default() }).await?;
+    Ok((client, session))
+}
+
+/// One clock for all processes.
+fn now_us() -> u64 {
+    std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
+}
+
+/// What a child does until it is killed: owns shards, or runs jobs in batches of this size. It prints when it begins which, and when it
+/// has ended them.
+///
+/// # Errors
+/// If its session or the server is gone.
+pub async fn work(url: &str, batch: usize) -> Result<()> {
+    let (client, session) = begin(url).await?;
+    if batch == 0 {
+        let mut member = Assigner::open(&client, "shards").await?.join(&session, "child", 1).await?;
+        return owns(&mut member, usize::MAX).await;
+    }
+    let queue = Queue::open(&client, "jobs").await?;
+    let mut worker = queue.worker(&session);
+    loop {
+        let (claims, began_us) = (worker.claim(batch).await?, now_us());
+        ensure!(claims[0].is_protected(), "its session is in jeopardy");
+        let jobs: Vec<_> = claims.iter().map(|claim| String::from_utf8_lossy(claim.body.trim_ascii())).collect();
+        println!("{began_us} {} {}", claims[0].token(), jobs.join(" "));
+        tokio::task::yield_now().await;
+        let ended_us = now_us();
+        println!("{}", if claims[0].is_protected() { ended_us } else { began_us });
+        queue.done(&claims).await?;
+    }
+}
+
+struct Worker(Child, PathBuf);
+
+/// Job, token, from when, until when.
+type Run = [u64; 4];
+
+impl Worker {
+    fn start(url: &str, batch: usize, log: &Path) -> Result<Self> {
+        let mut command = Command::new(std::env::current_exe()?);
+        Ok(Self(command.args(["--work", url, &batch.to_string()]).stdout(File::create(log)?).spawn()?, log.into()))
+    }
+
+    fn kill(&mut self, runs: &mut Vec<Run>) -> Result<()> {
+        self.0.kill()?;
+        let killed_us = now_us();
+        self.0.wait()?;
+        let log = fs::read_to_string(&self.1)?;
+        let mut lines = log.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        while let Some(line) = lines.next() {
+            let numbers = line.split(' ').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+            let ended_us = lines.next().map_or(Ok(killed_us), str::parse)?;
+            runs.extend(numbers[2..].iter().map(|job| [*job, numbers[1], numbers[0], ended_us]));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        // It may be gone already.
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+async fn produce(queue: &Queue, jobs: usize, batch: usize) -> Result<()> {
+    let mut beats = tokio::time::interval(Duration::from_millis(20));
+    for first in (0..jobs).step_by(batch) {
+        let some: Vec<_> = (first..jobs).take(batch).map(|job| Job::new(format!("{job:BODY_BYTES$}"))).collect();
+        let began = Instant::now();
+        while let Err(error) = queue.put(&some).await {
+            ensure!(matches!(error, Error::Full { .. }) && began.elapsed() < STUCK, error);
+            beats.reset();
+            beats.tick().await;
+        }
+    }
+    Ok(())
+}
+
+/// Puts so many jobs while workers run them, of whom one is killed each half second.
+///
+/// # Errors
+/// If a job was not run, or by two at once.
+pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
+    let (server, folder) = (Server::start(kind, &Options::default())?, tempfile::tempdir()?);
+    let options = QueueOptions { max_jobs: 10_000, max_attempts: 100, ..Default::default() };
+    let queue = Queue::declare(&Reach::new([server.url()]).connect().await?, "jobs", options).await?;
+    let start = |n: usize| Worker::start(&server.url(), batch, &folder.path().join(n.to_string()));
+    let (mut workers, mut runs, mut kills) = ((0..WORKERS).map(start).collect::<Result<Vec<_>>>()?, Vec::new(), 0);
+    let (began, cpu_before) = (Instant::now(), seconds_of(server.pid())?);
+    let mut all = std::pin::pin!(async {
+        produce(&queue, jobs, batch).await?;
+        let (mut beats, put) = (tokio::time::interval(Duration::from_millis(100)), Instant::now());
+        while queue.length().await? != Length::default() {
+            ensure!(put.elapsed() < STUCK, "jobs are left");
+            beats.tick().await;
+        }
+        Ok(())
+    });
+    while tokio::time::timeout(Duration::from_millis(rand::random_range(0..1_000)), &mut all)
+        .await
+        .ok()
+        .transpose()?
+        .is_none()
+    {
+        let n = rand::random_range(0..WORKERS);
+        workers[n].kill(&mut runs)?;
+        (workers[n], kills) = (start(n)?, kills + 1);
+    }
+    let (seconds, cpu_after) = (began.elapsed().as_secs_f64(), seconds_of(server.pid())?);
+    workers.iter_mut().try_for_each(|worker| worker.kill(&mut runs))?;
+    runs.sort_unstable();
+    for pair in runs.windows(2).filter(|pair| pair[0][0] == pair[1][0]) {
+        ensure!(pair[0][1] < pair[1][1] && pair[0][3] <= pair[1][2], "two live claims: {pair:?}");
+    }
+    let all_runs = runs.len();
+    runs.dedup_by_key(|run| run[0]);
+    ensure!(runs.iter().map(|run| run[0]).eq(0..jobs as u64), "{} of {jobs} jobs were run", runs.len());
+    Ok(json!({
+        "jobs": jobs, "kills": kills, "run_again": all_runs - jobs, "per_s": jobs as f64 / seconds,
+        "cpu_us": (cpu_after - cpu_before) * 1e6 / jobs as f64,
+    }))
+}
+
+/// Milliseconds of the server's processor in each second: without workers, and with a hundred that wait.
+async fn idle(server: &Server) -> Result<Value> {
+    let (client, session) = begin(&server.url()).await?;
+    let queue = Queue::declare(&client, "idle", QueueOptions::default()).await?;
+    let measure = async || {
+        lasting(1).await;
+        let before = seconds_of(server.pid())?;
+        lasting(4).await;
+        anyhow::Ok((seconds_of(server.pid())? - before) * 250.0)
+    };
+    let without = measure().await?;
+    tokio::select! {
+        with = measure() => Ok(json!({ "without": without, "with": with? })),
+        _ = try_join_all((0..100).map(async |_| queue.worker(&session).claim(1).await)) => anyhow::bail!("a worker did not wait"),
+    }
+}
+
+async fn records(server: &Server) -> Result<Value> {
+    const BATCHES: usize = 200;
+    let (client, session) = begin(&server.url()).await?;
+    let topic = Topic::declare(&client, "topic", TopicOptions::default()).await?;
+    let (batch, all, began) =
+        (vec![Record::new("", vec![b'x'; BODY_BYTES]); 64], (16 * BATCHES * 64) as f64, Instant::now());
+    for _ in 0..BATCHES {
+        try_join_all((0..16).map(|partition| topic.append(partition, &batch))).await?;
+    }
+    let (appended, mut consumer) = (began.elapsed(), topic.consumer(&session, "group", "one").await?);
+    for _ in 0..16 * BATCHES {
+        consumer.poll(64).await?.commit().await?;
+    }
+    Ok(
+        json!({ "appended_per_s": all / appended.as_secs_f64(), "consumed_per_s": all / (began.elapsed() - appended).as_secs_f64() }),
+    )
+}
+
+async fn owns(member: &mut Member, shards: usize) -> Result<()> {
+    while member.shards().count() != shards {
+        tokio::time::timeout(STUCK, member.next()).await.context("no shard moves")??;
+    }
+    Ok(())
+}
+
+/// From a join until the newcomer has half of the shards, and from the other's death until it has all.
+async fn hand_overs(server: &Server) -> Result<Value> {
+    let (client, session) = begin(&server.url()).await?;
+    let (assigner, mut joins, mut deaths) =
+        (Assigner::declare(&client, "shards", SHARDS as u32).await?, vec![], vec![]);
+    for _ in 0..HAND_OVERS {
+        let (child, started) = (Worker::start(&server.url(), 0, "/dev/null".as_ref())?, Instant::now());
+        while !assigner.owners().await?.iter().all(|owner| owner.as_ref().is_some_and(|owner| owner.name == "child")) {
+            ensure!(started.elapsed() < STUCK, "the child takes no shards");
+        }
+        let (began, mut member) = (Instant::now(), assigner.join(&session, "parent", 1).await?);
+        owns(&mut member, SHARDS / 2).await?;
+        let joined = began.elapsed();
+        drop(child);
+        owns(&mut member, SHARDS).await?;
+        joins.push(joined.as_secs_f64() * 1e3);
+        deaths.push((began.elapsed() - joined).as_secs_f64() * 1e3);
+    }
+    Ok(json!({ "join_ms": rank(&mut joins, 0.5), "death_ms": rank(&mut deaths, 0.5) }))
+}
+
+/// etcd gets a tenth of the jobs.
+///
+/// # Errors
+/// If a server or a client fails, or a promise is broken.
+pub async fn run(count: usize) -> Result<Value> {
+    let mut result = json!({ "machine": machine(), "commit": commit() });
+    for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
+        let (batched, single) = (jobs(kind, count, 64).await?, jobs(kind, 5_000, 1).await?);
+        let server = Server::start(kind, &Options::default())?;
+        let (idle, shards, topic) = (idle(&server).await?, hand_overs(&server).await?, records(&server).await?);
+        result[kind.name()] =
+            json!({ "batched": batched, "single": single, "idle": idle, "shards": shards, "topic": topic });
+        eprintln!("{}: {}", kind.name(), result[kind.name()]);
+    }
+    Ok(result)
+}
+
+#[must_use]
+pub fn markdown(result: &Value) -> String {
+    let [machine, commit] = ["machine", "commit"].map(|field| result[field].as_str().unwrap_or_default());
+    let mut page = format!(
+        "# Queues, topics and shards\n\nMade by `make queues` at `{commit}` on {machine}: one member, one run, our client library on both, bodies of \
+         {BODY_BYTES} bytes.\nOne producer and {WORKERS} worker processes share the cores with the server. The program fails if a job is lost or is run by \
+         two at once.\n\n| | Conclave | etcd 3.7.1 |\n|---|--:|--:|\n"
+    );
+    for (what, part, field) in [
+        ("jobs, in batches of 64", "batched", "jobs"),
+        ("… workers killed", "batched", "kills"),
+        ("… jobs run again", "batched", "run_again"),
+        ("… put, claimed and done in a second", "batched", "per_s"),
+        ("… µs of the server's processor for each", "batched", "cpu_us"),
+        ("jobs one by one, in a second", "single", "per_s"),
+        ("… µs of the server's processor for each", "single", "cpu_us"),
+        ("an idle server: ms of processor in a second", "idle", "without"),
+        ("… with 100 workers at an empty queue", "idle", "with"),
+        ("records appended in a second, 16 partitions", "topic", "appended_per_s"),
+        ("records that one consumer commits in a second", "topic", "consumed_per_s"),
+        ("ms until a newcomer has 32 of 64 shards, median", "shards", "join_ms"),
+        ("ms until those of a killed owner have moved, median", "shards", "death_ms"),
+    ] {
+        let [ours, theirs] =
+            [Kind::Conclave, Kind::Etcd].map(|kind| result[kind.name()][part][field].as_f64().unwrap_or(f64::NAN));
+        let _ = writeln!(page, "| {what} | {ours:.0} | {theirs:.0} |");
+    }
+    page
+}

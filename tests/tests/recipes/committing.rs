@@ -1,0 +1,248 @@
+//! Two and three phases over real SQLite files, and sagas, with a fault at each step there is.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use conclave_client::{
+    Error, Session,
+    commit::{
+        Context, Participant, Saga, SagaOptions, Setback, Sqlite, Stage, Step, Transaction, TwoPhase, TwoPhaseOptions,
+        time_out,
+    },
+    store::BoxFuture,
+};
+use rusqlite::Connection;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::{
+    Store, soon,
+    steps::{Fault, Stepping, Steps},
+};
+
+const BANKS: [&str; 2] = ["east", "west"];
+/// West has not got it.
+const TOO_MUCH: i64 = 1_000_000;
+/// Steps before which the decision is written, and west is told first.
+const DECIDING: u32 = 10;
+const TELLING_WEST: u32 = 14;
+
+/// Each use opens the files anew: nothing is kept but what is in them.
+struct Banks {
+    store: Store,
+    folder: TempDir,
+    options: TwoPhaseOptions,
+    rescuer: Session,
+}
+
+impl Banks {
+    async fn new(store: Store, three_phases: bool) -> Self {
+        let options = TwoPhaseOptions { three_phases, patience: crate::FOR_EVER };
+        let banks = Self { rescuer: store.lasting().await, store, folder: tempfile::tempdir().unwrap(), options };
+        for bank in BANKS {
+            banks.sql(bank).execute_batch("CREATE TABLE a (n CHECK (n >= 0)); INSERT INTO a VALUES (1000)").unwrap();
+        }
+        banks.coordinator(&Steps::default()).await.unwrap();
+        banks
+    }
+
+    fn sql(&self, bank: &str) -> Connection {
+        Connection::open(self.folder.path().join(bank)).unwrap()
+    }
+
+    fn open(&self, bank: &str) -> Sqlite {
+        Sqlite::open(self.folder.path().join(bank)).unwrap()
+    }
+
+    async fn coordinator(&self, steps: &Steps) -> Result<TwoPhase, Error> {
+        let bare = TwoPhase::declare(&steps.around(self.store.client.clone()), "c", self.options).await?;
+        Ok(BANKS.iter().fold(bare, |banks, bank| banks.with(*bank, Arc::new(steps.around(self.open(bank))))))
+    }
+
+    async fn transfer(&self, steps: &Steps, session: &Session, id: &str, amount: i64) -> Result<Transaction, Error> {
+        let add = |amount| json!([["UPDATE a SET n = n + ?", amount]]);
+        self.coordinator(steps).await?.run(session, id, &[("east", add(amount)), ("west", add(-amount))]).await
+    }
+
+    /// A transfer whose coordinator is gone afterwards.
+    async fn suffer(&self, steps: &Steps, id: &str) -> Option<Result<Transaction, Error>> {
+        let session = self.store.lasting().await;
+        let told = steps.run(self.transfer(steps, &session, id, 1)).await;
+        self.store.end(&session).await;
+        told
+    }
+
+    async fn recover(&self) -> Option<Result<Transaction, Error>> {
+        Some(self.coordinator(&Steps::default()).await.unwrap().recover(&self.rescuer).await.unwrap().pop()?.1)
+    }
+
+    /// What east has. Nothing is lost, locked or unfinished.
+    async fn settled(&self) -> i64 {
+        assert!(TwoPhase::unfinished(&self.store.client, "c").await.unwrap().is_empty());
+        let [east, west]: [i64; 2] =
+            BANKS.map(|bank| self.sql(bank).query_row("UPDATE a SET n = n RETURNING n", [], |row| row.get(0)).unwrap());
+        assert_eq!(east + west, 2_000);
+        east
+    }
+}
+
+/// The coordinator crashes, or wakes up after another has recovered; a participant crashes, or the store is gone.
+pub(crate) async fn all_or_none_with_a_fault_at_each_step(store: Store) {
+    let (mut banks, mut outcomes) = (Banks::new(store, false).await, BTreeMap::<_, u32>::new());
+    for (three_phases, amount) in [(false, 1), (false, TOO_MUCH), (true, 1)] {
+        banks.options.three_phases = three_phases;
+        for (fault, wakes) in [(Fault::Halts, false), (Fault::Halts, true), (Fault::CalleeDies, false)] {
+            for at in 0.. {
+                let (steps, session) = (Steps::with(fault, at), banks.store.lasting().await);
+                let (id, before) = (format!("{three_phases} {amount} {fault:?} {wakes} {at}"), banks.settled().await);
+                let mut transfer = Box::pin(banks.transfer(&steps, &session, &id, amount));
+                let mut told = steps.run(&mut transfer).await;
+                banks.store.end(&session).await;
+                let recovered = banks.recover().await.transpose().unwrap();
+                if told.is_none() && wakes {
+                    steps.wake.notify_one();
+                    told = Some(transfer.await);
+                }
+                let moved = banks.settled().await - before;
+                for said in told.and_then(Result::ok).into_iter().chain(recovered) {
+                    assert_eq!(moved, if said.stage == Stage::Committed { amount } else { 0 }, "{id}");
+                    assert_eq!(
+                        banks.transfer(&Steps::default(), &banks.rescuer, &id, 1).await.unwrap().stage,
+                        said.stage
+                    );
+                }
+                if steps.taken() <= at {
+                    break;
+                }
+                *outcomes.entry(moved).or_default() += 1;
+            }
+        }
+    }
+    println!("{} faults: {} all, {} none", outcomes.values().sum::<u32>(), outcomes[&1], outcomes[&0]);
+    assert!(outcomes.len() == 2 && outcomes[&1] > 50 && outcomes[&0] > 50);
+}
+
+pub(crate) async fn a_recovery_may_crash_at_each_step(store: Store) {
+    let banks = Banks::new(store, false).await;
+    for (first, moved) in [(DECIDING, 0), (DECIDING + 1, 1)] {
+        for at in 0.. {
+            let (before, steps, session) =
+                (banks.settled().await, Steps::with(Fault::Halts, at), banks.store.lasting().await);
+            banks.suffer(&Steps::with(Fault::Halts, first), &format!("{first} {at}")).await;
+            let ended = steps.run(async { banks.coordinator(&steps).await?.recover(&session).await }).await;
+            banks.store.end(&session).await;
+            banks.recover().await.transpose().unwrap();
+            assert_eq!(banks.settled().await - before, moved);
+            if ended.is_some() {
+                break;
+            }
+        }
+    }
+}
+
+pub(crate) async fn what_is_blocked_says_so(store: Store) {
+    let banks = Banks::new(store, false).await;
+    let whole = banks.coordinator(&Steps::default()).await.unwrap();
+    assert!(matches!(whole.run(&banks.rescuer, "0", &[("north", json!([]))]).await, Err(Error::NoSuch(_))));
+    for work in
+        [json!(7), json!([["COMMIT"]]), json!([["DELETE FROM a; COMMIT"]]), json!([["DELETE FROM a WHERE n = 5"]])]
+    {
+        let done = whole.run(&banks.rescuer, &work.to_string(), &[("east", work.clone())]).await.unwrap();
+        assert_eq!((done.stage, banks.settled().await), (Stage::Aborted, 1_000));
+    }
+    // Without the log nobody can know.
+    assert!(matches!(
+        banks.suffer(&Steps::with(Fault::CalleeDies, DECIDING), "1").await,
+        Some(Err(Error::Blocked { .. }))
+    ));
+    assert!(banks.sql("east").execute("DELETE FROM a", []).unwrap_err().to_string().contains("prepared transaction"));
+    assert!(banks.transfer(&Steps::default(), &banks.rescuer, "2", 1).await.unwrap().why.contains("locked for c/1@"));
+    soon("the call for help", whole.needs_recovery(&banks.rescuer)).await.unwrap();
+    assert_eq!(banks.recover().await.unwrap().unwrap().stage, Stage::Aborted);
+
+    let told = banks.suffer(&Steps::with(Fault::CalleeDies, TELLING_WEST), "3").await.unwrap().unwrap();
+    assert!(told.stage == Stage::Committed && told.waiting.keys().eq(["west"]));
+    assert!(banks.store.ctl("transactions c").await.unwrap().contains(r#"waiting={"west":"gone"}"#));
+    banks.recover().await.unwrap().unwrap();
+    assert_eq!(banks.settled().await, 1_001);
+}
+
+pub(crate) async fn the_time_out_rule_is_right_unless_they_are_cut_apart(store: Store) {
+    let banks = Banks::new(store, true).await;
+    let [east, west] = BANKS.map(|bank| banks.open(bank));
+    for at in 0.. {
+        if banks.suffer(&Steps::with(Fault::Halts, at), &at.to_string()).await.is_some() {
+            break;
+        }
+        if let Some(id) = east.in_doubt().await.unwrap().or(west.in_doubt().await.unwrap()) {
+            let theirs = time_out(&id, &[&east, &west]).await.unwrap();
+            assert_eq!(banks.recover().await.unwrap().unwrap().stage, theirs, "at {at}");
+        }
+        banks.recover().await;
+        banks.settled().await;
+    }
+    banks.suffer(&Steps::with(Fault::Halts, TELLING_WEST), "apart").await;
+    let id = east.in_doubt().await.unwrap().unwrap();
+    for (alone, stage) in [(&east as &dyn Participant, Stage::Committed), (&west, Stage::Aborted)] {
+        assert_eq!(time_out(&id, &[alone]).await.unwrap(), stage);
+    }
+    assert!(matches!(banks.recover().await, Some(Err(Error::Split { participant, .. })) if participant == "west"));
+}
+
+/// Writes its letter when it is done, and the capital when it is undone. It fails at those that the input has.
+pub(crate) struct Letter(pub(crate) char, pub(crate) Arc<Mutex<Vec<char>>>);
+
+impl Stepping<Letter> {
+    async fn write(&self, letter: char, context: &Context<'_>) -> Result<(), Setback> {
+        let written = async {
+            self.inner.1.lock().unwrap().push(letter);
+            if context.input.as_str().unwrap().contains(letter) { Err(Setback::Passing("no".into())) } else { Ok(()) }
+        };
+        self.call(Setback::Final("gone".into()), written).await
+    }
+}
+
+impl Step for Stepping<Letter> {
+    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, Setback>> {
+        Box::pin(async { self.write(self.inner.0, context).await.map(|()| json!(context.outputs.len())) })
+    }
+
+    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), Setback>> {
+        Box::pin(self.write(self.inner.0.to_ascii_uppercase(), context))
+    }
+}
+
+pub(crate) async fn a_saga_goes_on_after_a_crash_at_each_step(store: Store) {
+    let (written, rescuer) = (Arc::<Mutex<Vec<char>>>::default(), store.lasting().await);
+    let saga = async |steps: &Steps| {
+        let options = SagaOptions { attempts: 2, pause: Duration::ZERO, ..Default::default() };
+        let bare = Saga::declare(&steps.around(store.client.clone()), "s", options).await.unwrap();
+        "abc"
+            .chars()
+            .fold(bare, |saga, letter| saga.then(letter, Arc::new(steps.around(Letter(letter, written.clone())))))
+    };
+    let whole = saga(&Steps::default()).await;
+    for (fails, expected, outputs) in [("", "abc", json!([0, 1, 2])), ("c", "abcCBA", json!([0, 1]))] {
+        for at in 0.. {
+            let (steps, session, id) = (Steps::with(Fault::Halts, at), store.lasting().await, format!("{fails}{at}"));
+            let ended = steps.run(async { saga(&steps).await.run(&session, &id, json!(fails)).await }).await;
+            store.end(&session).await;
+            whole.recover(&rescuer).await.unwrap();
+            assert!(Saga::unfinished(&store.client, "s").await.unwrap().is_empty());
+            let story = whole.run(&rescuer, &id, json!(fails)).await.unwrap();
+            let mut letters = std::mem::take(&mut *written.lock().unwrap());
+            letters.dedup();
+            assert_eq!((&*String::from_iter(letters), &json!(story.outputs)), (expected, &outputs), "{id}");
+            if ended.is_some() {
+                break;
+            }
+        }
+    }
+    assert!(matches!(whole.run(&rescuer, "large", json!("x".repeat(1 << 20))).await, Err(Error::TooLarge { .. })));
+    assert!(matches!(whole.run(&rescuer, "stuck", json!("cB")).await, Err(Error::Blocked { .. })));
+    assert_eq!(String::from_iter(&*written.lock().unwrap()), "abccCBB");
+    assert_eq!(store.ctl("sagas s").await.unwrap(), "id=stuck driven=false done=2 failure=\"c: no\" setback=no\n");
+}

@@ -1,0 +1,126 @@
+//! Counts the steps of a recipe, one before and one behind each call of the store or of a participant, and has something happen at one.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+};
+
+use conclave_client::{
+    Client, Error, Keys,
+    commit::{Participant, Sqlite, Stage},
+    store::{BoxFuture, Store},
+};
+use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
+use serde_json::Value;
+use tokio::sync::Notify;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// The caller stands still, until it is dropped or woken.
+    #[default]
+    Halts,
+    /// Who is called is gone from then on.
+    CalleeDies,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Steps {
+    at: Option<(u32, Fault)>,
+    taken: Arc<AtomicU32>,
+    pub(crate) halted: Arc<Notify>,
+    pub(crate) wake: Arc<Notify>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Stepping<T> {
+    pub(crate) inner: T,
+    steps: Steps,
+    is_gone: Arc<AtomicBool>,
+}
+
+impl Steps {
+    pub(crate) fn with(fault: Fault, at: u32) -> Self {
+        Self { at: Some((at, fault)), ..Self::default() }
+    }
+
+    pub(crate) fn around<T>(&self, inner: T) -> Stepping<T> {
+        Stepping { inner, steps: self.clone(), is_gone: Arc::default() }
+    }
+
+    pub(crate) fn taken(&self) -> u32 {
+        self.taken.load(SeqCst)
+    }
+
+    /// None if it has halted.
+    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            done = work => Some(done),
+            () = self.halted.notified() => None,
+        }
+    }
+}
+
+impl<T> Stepping<T> {
+    async fn step(&self) -> Option<()> {
+        let now = self.steps.taken.fetch_add(1, SeqCst);
+        match self.steps.at.filter(|(at, _)| *at == now) {
+            Some((_, Fault::CalleeDies)) => self.is_gone.store(true, SeqCst),
+            Some((_, Fault::Halts)) => {
+                self.steps.halted.notify_one();
+                self.steps.wake.notified().await;
+            }
+            None => {}
+        }
+        (!self.is_gone.load(SeqCst)).then_some(())
+    }
+
+    pub(crate) async fn call<R, E: Clone>(&self, gone: E, call: impl Future<Output = Result<R, E>>) -> Result<R, E> {
+        self.step().await.ok_or(gone.clone())?;
+        let answer = call.await;
+        self.step().await.ok_or(gone).and(answer)
+    }
+}
+
+impl Participant for Stepping<Sqlite> {
+    fn prepare<'a>(&'a self, id: &'a str, work: &'a Value) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.call("gone".to_owned(), self.inner.prepare(id, work)))
+    }
+
+    fn advance<'a>(&'a self, id: &'a str, goal: Stage) -> BoxFuture<'a, Result<Stage, String>> {
+        Box::pin(self.call("gone".to_owned(), self.inner.advance(id, goal)))
+    }
+}
+
+impl Store for Stepping<Client> {
+    fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        Box::pin(self.call(Error::Deadline, self.inner.read(reads)))
+    }
+
+    fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        Box::pin(self.call(Error::Deadline, self.inner.write(request)))
+    }
+
+    /// Who crashes gives nothing back.
+    fn give_back(&self, _: TxnRequest) {}
+
+    fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>> {
+        self.inner.changed(keys, after)
+    }
+
+    fn pause(&self, ms: u64) -> BoxFuture<'_, ()> {
+        self.inner.pause(ms)
+    }
+
+    fn steady_ms(&self) -> u64 {
+        self.inner.steady_ms()
+    }
+
+    /// Clock and chance stand still, so that what is written is the same each time.
+    fn wall_ms(&self) -> u64 {
+        1_800_000_000_000
+    }
+
+    fn random(&self) -> u64 {
+        0xc0ffee
+    }
+}
