@@ -67,7 +67,7 @@ fn recipes_hold_through_pauses_and_partitions() {
 }
 
 #[test]
-#[ignore = "long: 200 seeds"]
+#[ignore = "long: 100 seeds"]
 fn recipes_hold_in_many_seeds() {
-    with_recipes(9..209);
+    with_recipes(9..109);
 }

@@ -47,6 +47,8 @@ pub(super) struct Entry {
     begun: i64,
     pub(super) token: i64,
     is_held: bool,
+    /// Keeps a request for it from being done after it was given up: nobody would drive it, and nobody else could.
+    unanswered: Vec<RequestOp>,
 }
 
 impl Journal {
@@ -62,7 +64,7 @@ impl Journal {
         let (open, runs) = (home.one(format_args!("open/{id}")), home.key(format_args!("runs/{id}")));
         let reads =
             [txn::read(open.clone()), remembered.read(id), txn::count(home.all("open/")), remembered.read_old()];
-        let ([left, finished, all, old], _) = home.read(reads).await?;
+        let ([left, finished, all, old], revision) = home.read(reads).await?;
         if let Some(kv) = finished.kvs.first() {
             return decode(kv).map(Found::Finished);
         }
@@ -80,11 +82,16 @@ impl Journal {
             }
         };
         let seen = left.map_or(0, |kv| kv.mod_revision);
-        let conditions = vec![txn::written_at(open.key, seen), txn::written_at(runs, 0), remembered.is_new(id)];
+        let void = home.one(format_args!("void/{:x}", lease.id()));
+        let unanswered = vec![txn::put_on(lease.id(), void.key.clone(), "")];
+        let is_meant = txn::none_written_after(void, revision);
+        let conditions =
+            vec![txn::written_at(open.key, seen), txn::written_at(runs, 0), remembered.is_new(id), is_meant];
         // From here on there may be something to give back.
-        let mut entry = Entry { home: home.clone(), id: id.to_owned(), nonce, begun: 0, token: 0, is_held: true };
+        let mut entry =
+            Entry { home: home.clone(), id: id.to_owned(), nonce, begun: 0, token: 0, is_held: true, unanswered };
         let taken = home.write(conditions, writes).await?;
-        entry.is_held = taken.is_some();
+        (entry.is_held, entry.unanswered) = (taken.is_some(), Vec::new());
         entry.token = taken.ok_or(Error::Held)?;
         entry.begun = left.map_or(entry.token, |kv| kv.create_revision);
         Ok(if left.is_some() { Found::Left(entry, state) } else { Found::New(entry, state) })
@@ -175,7 +182,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_held {
             let (compare, success) = (self.fence(), vec![txn::delete(self.key("runs"))]);
-            self.home.store.give_back(TxnRequest { compare, success, failure: Vec::new() });
+            self.home.store.give_back(TxnRequest { compare, success, failure: std::mem::take(&mut self.unanswered) });
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{RequestOp, TxnRequest};
+use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use tokio::sync::watch;
 
 use super::{Assigner, Shard, assigner::View, table::Table};
@@ -54,7 +54,7 @@ impl Member {
         check_name("the name of a worker", name)?;
         let id = format!("{name}#{:016x}", assigner.home.store.random());
         let member = Self { assigner, lease, id, held: BTreeMap::new(), spent: BTreeMap::new() };
-        member.weigh(weight).await?;
+        member.announce(Vec::new(), weight).await?;
         Ok(member)
     }
 
@@ -63,11 +63,12 @@ impl Member {
     /// # Errors
     /// [`Error::SessionLost`]; what any call may come to.
     pub async fn weigh(&self, weight: u32) -> Result<(), Error> {
-        self.assigner
-            .home
-            .write(Vec::new(), vec![txn::put_on(self.lease.id(), self.key(), encode(&weight))])
-            .await
-            .map(drop)
+        self.announce(vec![txn::is_there(Keys::one(self.key()))], weight).await
+    }
+
+    async fn announce(&self, conditions: Vec<Compare>, weight: u32) -> Result<(), Error> {
+        let put = txn::put_on(self.lease.id(), self.key(), encode(&weight));
+        self.assigner.home.write(conditions, vec![put]).await?.map(drop).ok_or(Error::SessionLost)
     }
 
     /// What it has and was not asked to give up, by number.

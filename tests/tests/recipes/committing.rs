@@ -26,7 +26,8 @@ use crate::{
 const BANKS: [&str; 2] = ["east", "west"];
 /// West has not got it.
 const TOO_MUCH: i64 = 1_000_000;
-/// Steps before which the decision is written, and west is told first.
+/// Steps before which the first record and the decision are written, and west is told first.
+const BEGINNING: u32 = 4;
 const DECIDING: u32 = 10;
 const TELLING_WEST: u32 = 14;
 
@@ -168,6 +169,22 @@ pub(crate) async fn what_is_blocked_says_so(store: Store) {
     assert!(banks.store.ctl("transactions c").await.unwrap().contains(r#"waiting={"west":"gone"}"#));
     banks.recover().await.unwrap().unwrap();
     assert_eq!(banks.settled().await, 1_001);
+}
+
+/// On etcd, where a write is given up with its connection.
+#[tokio::test]
+async fn a_beginning_that_arrives_after_it_was_given_up_blocks_nothing() {
+    let (banks, steps) =
+        (Banks::new(Store::begin(crate::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));
+    let mut transfer = Box::pin(banks.transfer(&steps, &banks.rescuer, "late", 1));
+    assert!(steps.run(&mut transfer).await.is_none());
+    banks.store.link.delay_request();
+    steps.wake.notify_one();
+    assert!(matches!(transfer.await, Err(Error::Unknown(_))));
+    let void = format!("c/void/{:x}", banks.rescuer.id());
+    soon("giving back", async { while banks.store.client.get(void.clone()).await.unwrap().is_none() {} }).await;
+    banks.store.link.deliver_request().await;
+    assert_eq!(banks.settled().await, 1_000);
 }
 
 pub(crate) async fn the_time_out_rule_is_right_unless_they_are_cut_apart(store: Store) {

@@ -19,6 +19,8 @@ pub(crate) enum Fault {
     /// The caller stands still, until it is dropped or woken.
     #[default]
     Halts,
+    /// The same, and it gives back what it drops.
+    Pauses,
     /// Who is called is gone from then on.
     CalleeDies,
 }
@@ -65,7 +67,7 @@ impl<T> Stepping<T> {
         let now = self.steps.taken.fetch_add(1, SeqCst);
         match self.steps.at.filter(|(at, _)| *at == now) {
             Some((_, Fault::CalleeDies)) => self.is_gone.store(true, SeqCst),
-            Some((_, Fault::Halts)) => {
+            Some((_, Fault::Halts | Fault::Pauses)) => {
                 self.steps.halted.notify_one();
                 self.steps.wake.notified().await;
             }
@@ -101,7 +103,11 @@ impl Store for Stepping<Client> {
     }
 
     /// Who crashes gives nothing back.
-    fn give_back(&self, _: TxnRequest) {}
+    fn give_back(&self, request: TxnRequest) {
+        if matches!(self.steps.at, Some((_, Fault::Pauses))) {
+            self.inner.give_back(request);
+        }
+    }
 
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>> {
         self.inner.changed(keys, after)
