@@ -8,7 +8,9 @@ program=${1:?which program?}
 shift
 . scripts/env.sh
 . scripts/env-oracle.sh
-scripts/build.sh >/dev/null
+# Named, or the program would ask cargo for one of the two, and wait minutes for another build of it.
+built=$(scripts/build.sh)
+export CONCLAVE_BIN=${CONCLAVE_BIN:-$built} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-${built}ctl}
 [ $# -gt 0 ] || set -- --out docs/benchmarks
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()
