@@ -63,7 +63,7 @@ has_libclang() {
 }
 
 setup_build() {
-  has cargo || { say "no cargo: install Rust 1.88 or newer, from https://rustup.rs or your distribution"; exit 1; }
+  has cargo || { say "no cargo: install Rust 1.95 or newer, from https://rustup.rs or your distribution"; exit 1; }
   local want have
   want=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
   have=$(cargo --version | cut -d' ' -f2)
