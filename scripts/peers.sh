@@ -18,9 +18,9 @@ fi
 mkdir -p "$cache"
 work=$(mktemp -d "$cache/peers-build.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-say "building etcd, etcdctl, etcdutl and loadgen (once; kept in $out)"
+say "building etcd, etcdctl, etcdutl, loadgen and h2spec (once; kept in $out)"
 started=$SECONDS
-(cd tests/peers && CGO_ENABLED=0 "$go" build -trimpath -o "$work/" ./etcd ./loadgen ./descriptors ./killat ./contend ./helpers ./visit) >&2
+(cd tests/peers && CGO_ENABLED=0 "$go" build -trimpath -o "$work/" ./etcd ./loadgen ./descriptors ./killat ./contend ./helpers ./visit tool) >&2
 ln -s etcd "$work/etcdctl"
 ln -s etcd "$work/etcdutl"
 # Two builds at once are harmless: the first to rename wins, the other's folder is the same.

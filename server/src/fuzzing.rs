@@ -18,6 +18,7 @@ pub const TARGETS: &[Target] = &[
     ("dns", discovery::fuzzing::dns),
     ("frames", peer::fuzzing::frames),
     ("gateway", gateway::fuzzing::gateway),
+    ("http2", conclave_http2::fuzzing::frames),
     ("keys", engine::fuzzing::keys),
     ("log", node::log::fuzzing::log),
     ("messages", node::tests::fuzzing::messages),

@@ -357,6 +357,7 @@ fn api_threads(config: &Config) -> usize {
 
 fn settings(config: &Config) -> Settings {
     Settings {
+        http2: config.http2,
         max_concurrent_streams: config.max_concurrent_streams,
         min_ping_time: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,

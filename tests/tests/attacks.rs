@@ -32,6 +32,9 @@ const SLOW: Duration = Duration::from_secs(3);
 /// Limits of one second are over by then, and the usual ones, of ten, are not.
 const SOON: Duration = Duration::from_secs(8);
 
+/// What attacks HTTP/2 itself is tried on both that speak it.
+const SPEAKERS: [&str; 2] = ["--http2=own", "--http2=hyper"];
+
 /// A server with a listener of each kind, and one for a client that behaves.
 struct Doors {
     server: Server,
@@ -233,8 +236,12 @@ async fn a_storm_of_connections() -> Result<()> {
 /// CVE-2023-44487 (rapid reset), CVE-2025-8671 (the server is made to reset), CVE-2024-27316 (continuations), and pings.
 #[test]
 fn streams_and_frames_that_cost_only_the_server() -> Result<()> {
+    SPEAKERS.into_iter().try_for_each(|speaker| cost_only_the_server(speaker).context(speaker))
+}
+
+fn cost_only_the_server(speaker: &str) -> Result<()> {
     const ENHANCE_YOUR_CALM: u32 = 11;
-    let resets = ["--max-pending-resets=5", "--max-error-resets=5"];
+    let resets = ["--max-pending-resets=5", "--max-error-resets=5", speaker];
     let doors =
         Doors::open("http", &[&resets[..], &["--max-concurrent-streams=20", "--grpc-keepalive-min-time=1h"]].concat())?;
     let regular = Regular::start(&doors.server);
@@ -278,7 +285,11 @@ fn resident_bytes(server: &Server) -> Result<u64> {
 /// Each of these frames wants an answer. Whoever takes none is not read from any more, and costs no memory.
 #[test]
 fn settings_whose_answers_nobody_reads() -> Result<()> {
-    let doors = Doors::open("http", &[])?;
+    SPEAKERS.into_iter().try_for_each(|speaker| answers_nobody_reads(speaker).context(speaker))
+}
+
+fn answers_nobody_reads(speaker: &str) -> Result<()> {
+    let doors = Doors::open("http", &[speaker])?;
     let regular = Regular::start(&doors.server);
     regular.goes_on()?;
     let before = resident_bytes(&doors.server)?;

@@ -186,7 +186,7 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
 }
 
 /// Reads a body to its end and forgets it. A call that is answered while its client still speaks ends by a reset, and a client
-/// that collects a thousand of those is taken for an attacker by the HTTP/2 library, and loses its connection.
+/// that collects a thousand of those is taken for an attacker by hyper, and loses its connection.
 pub(super) async fn pass_over<B: Body<Data = Bytes> + Unpin>(body: &mut B) {
     while !body.is_end_stream() {
         match std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {

@@ -286,6 +286,8 @@ flags! {
             "A member that finds its state damaged, or not the majority's, ends, and takes theirs when it is started again.";
         "max-open-files" Number, "1024", Works, "Files of the store held open; 0: all.";
         "api-threads" Number, "0", Works, "Threads that serve clients. 0: one per core.";
+        "http2" Choice(&["own", "hyper"]), "own", Works,
+            "Who speaks HTTP/2 with clients. The library hyper takes more CPU; it is there for a client that ours should fail.";
         "reader-threads" Number, "2", Works, "Threads for long reads.";
         "max-connections" Number, "20000", Works, "Most connections of clients at a time.";
         "max-connections-per-address" Number, "10000", Works,

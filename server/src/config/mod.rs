@@ -71,6 +71,15 @@ use flags::{Flag, Standing};
 use gates::Gates;
 use parse::Given;
 
+/// Who speaks HTTP/2 with clients. Both serve the same handlers under the same limits (`docs/decisions/036-own-http2.md`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Http2 {
+    /// Ours.
+    Own,
+    /// The library, which takes more CPU.
+    Hyper,
+}
+
 /// The member as it is to be.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -111,6 +120,7 @@ pub struct Config {
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
     pub max_concurrent_streams: u32,
+    pub http2: Http2,
     pub keepalive_min_time: Duration,
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
@@ -320,6 +330,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         max_txn_ops: values.size("max-txn-ops")?,
         max_request_bytes: request_bytes(&values)?,
         max_concurrent_streams: streams(&values),
+        http2: if values.text("http2") == "hyper" { Http2::Hyper } else { Http2::Own },
         keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
         keepalive_interval: Some(values.duration("grpc-keepalive-interval")).filter(|time| !time.is_zero()),
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),

@@ -5,7 +5,6 @@ use std::{cell::Cell, rc::Rc};
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request as Operation};
 use http::{HeaderMap, Request, Response, request::Parts};
-use hyper::body::Incoming;
 use prost::Message;
 
 use super::{
@@ -19,7 +18,7 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Body, Messages, Status},
+    api::{self, Body, Incoming, Messages, Status},
     error::Code,
 };
 

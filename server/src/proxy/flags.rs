@@ -92,6 +92,9 @@ pub struct ProxyFlags {
     /// Calls that a client may have under way on one connection.
     #[arg(long, default_value_t = 4_294_967_295)]
     pub max_concurrent_streams: u32,
+    /// Who speaks HTTP/2 with clients.
+    #[arg(long, value_enum, default_value = "own")]
+    pub http2: config::Http2,
     /// No connection is answered with what is older than what it has seen.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub experimental_serializable_ordering: bool,

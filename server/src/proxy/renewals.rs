@@ -15,7 +15,6 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 use futures::{StreamExt, stream::FuturesUnordered};
 use http_body::{Body, Frame};
-use hyper::body::Incoming;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
@@ -24,7 +23,7 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Messages, Status},
+    api::{self, Incoming, Messages, Status},
     error::Code,
 };
 

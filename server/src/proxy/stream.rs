@@ -13,7 +13,6 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
-use hyper::body::Incoming;
 use prost::Message;
 use tokio::time::timeout;
 
@@ -23,7 +22,7 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Messages, Status},
+    api::{self, Incoming, Messages, Status},
     error::Error,
     watch::{Frame, Outbox, Taken},
 };

@@ -42,16 +42,16 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 pub(super) enum Outward {
     Whole(Option<Bytes>),
     /// As the client sends it.
-    Passed(Incoming),
+    Passed(api::Incoming),
     /// Messages as they are made; the call's side is closed when nobody can make more.
     Asked(mpsc::Receiver<Bytes>),
 }
 
 impl Body for Outward {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = conclave_http2::Cancelled;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match &mut *self {
             Self::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Passed(body) => Pin::new(body).poll_frame(cx),

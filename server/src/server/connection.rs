@@ -13,10 +13,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use conclave_http2::PREFACE;
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
 use hyper::{
-    body::Incoming,
     server::conn::{http1, http2},
     service::service_fn,
 };
@@ -34,15 +34,13 @@ use super::{
     socket::Stream,
 };
 use crate::{
-    api::{self, Api, Body, Origin},
+    api::{self, Api, Body, Incoming, Origin},
+    config::Http2,
     gateway::{self, Gateway, Upgrade},
     http::{Face, Http},
     tls,
     watch::Crowd,
 };
-
-/// What every HTTP/2 connection begins with (RFC 9113, 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// What a client may send before the server has read it: half of the largest request a stream, so that large requests
 /// flow without a stop, and as much as two of the largest requests over all streams of a connection.
@@ -58,6 +56,7 @@ const GOODBYE: Duration = Duration::from_secs(1);
 /// How connections are kept.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
+    pub(super) http2: Http2,
     pub(super) max_concurrent_streams: u32,
     /// A client that pings more often is sent away.
     pub(super) min_ping_time: Duration,
@@ -181,7 +180,7 @@ where
     let (first, is_http2) = tokio::time::timeout(settings.headers, first_bytes(&mut stream)).await??;
     let stream = Resumed { first, stream };
     let crowd = Crowd::default();
-    // Boxed here, since hyper and the task around it would each move it about and keep room for it twice.
+    // Boxed here, or it would be moved about, and room kept for it twice.
     let call = move |mut request: Request<Incoming>| {
         // Other calls need not pay for it.
         if api::is_watch(&request) || gateway::is_path(request.uri().path()) {
@@ -189,14 +188,41 @@ where
         }
         Box::pin(call(request))
     };
-    if is_http2 {
-        speak_http2(stream, call, settings, ending).await
-    } else {
-        speak_http1(stream, call, settings, ending).await
+    // hyper's are boxed, or every connection would be as large as the largest of the three.
+    match (is_http2, settings.http2) {
+        (true, Http2::Own) => speak_http2(stream, call, settings, ending).await,
+        (true, Http2::Hyper) => Box::pin(speak_http2_by_hyper(stream, call, settings, ending)).await,
+        (false, _) => Box::pin(speak_http1(stream, call, settings, ending)).await,
     }
 }
 
 async fn speak_http2<S, R>(
+    stream: Resumed<S>,
+    call: impl Fn(Request<Incoming>) -> R,
+    settings: Settings,
+    ending: Ending,
+) -> Ended
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+    R: Future<Output = Response<Body>> + Unpin,
+{
+    let calls = UnderWay::default();
+    let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
+    let limits = conclave_http2::Limits {
+        streams: settings.max_concurrent_streams,
+        header_bytes: settings.header_bytes,
+        stream_window: STREAM_WINDOW,
+        connection_window: CONNECTION_WINDOW,
+        pending_resets: settings.pending_resets,
+        error_resets: settings.error_resets,
+        keepalive_interval: settings.keepalive_interval,
+        keepalive_timeout: settings.keepalive_timeout,
+    };
+    let call = |request: Request<_>| call(request.map(Incoming::Own));
+    Ok(conclave_http2::serve(stream, limits, call, calls.count(), ending.begins_aside()).await?)
+}
+
+async fn speak_http2_by_hyper<S, R>(
     stream: Resumed<S>,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
@@ -221,7 +247,7 @@ where
         .keep_alive_interval(settings.keepalive_interval)
         .keep_alive_timeout(settings.keepalive_timeout)
         .auto_date_header(false);
-    let respond = service_fn(move |request| call(request).map(Ok::<_, Infallible>));
+    let respond = service_fn(move |request: Request<_>| call(request.map(Incoming::Hyper)).map(Ok::<_, Infallible>));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream.clone()), respond));
     let turn =
         |connection: &mut Pin<&mut http2::Connection<_, _, _>>, cx: &mut Context<'_>| connection.as_mut().poll(cx);
@@ -241,7 +267,8 @@ where
 {
     let upgrade = Upgrade::default();
     let begun = upgrade.clone();
-    let respond = service_fn(move |mut request: Request<Incoming>| {
+    let respond = service_fn(move |request: Request<_>| {
+        let mut request = request.map(Incoming::Hyper);
         if gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(begun.clone());
         }
@@ -307,6 +334,14 @@ impl Ending {
         Self { draining: stopping.clone(), stopping }
     }
 
+    /// It is waited for in a task of its own: whoever polls a watch channel takes a lock that all connections share, and a
+    /// connection is polled for every call.
+    async fn begins_aside(self) {
+        let mut aside = JoinSet::new();
+        aside.spawn_local(self.begins());
+        aside.join_next().await;
+    }
+
     async fn begins(mut self) {
         self.draining.mark_unchanged();
         // A sender that is gone means that the member is gone with it.
@@ -321,9 +356,6 @@ impl Ending {
 /// Polls a connection to its end; when the member goes, tells it to finish what is under way and take nothing new. What the
 /// client sends until it has heard that is read and dropped: a socket that is closed over unread bytes resets the connection
 /// (RFC 1122, 4.2.2.13), and the client may lose the answers that were on their way to it.
-///
-/// What ends it is waited for in a task of its own: whoever polls a watch channel takes a lock that all connections share,
-/// and a connection is polled for every call.
 async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
     mut poll: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
@@ -336,12 +368,10 @@ async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
         stream.send(cx);
         outcome
     };
-    let mut end = JoinSet::new();
-    end.spawn_local(ending.begins());
     tokio::select! {
         biased;
         outcome = poll_fn(|cx| turn(connection, cx)) => return outcome,
-        _ = end.join_next() => {}
+        () = ending.begins_aside() => {}
     }
     finish(connection);
     let outcome = poll_fn(|cx| turn(connection, cx)).await;

@@ -1,6 +1,6 @@
 //! What a connection says in one turn goes out in one write.
 //!
-//! The HTTP/2 library hands over each message of more than 256 bytes by itself, and a write to a socket costs more than all
+//! hyper hands over each message of more than 256 bytes by itself, and a write to a socket costs more than all
 //! else that a get needs. So what it writes is gathered here while the connection is polled, and sent when the poll is over
 //! ([`Gathered::send`]): nobody waits longer for it, for until then the thread does nothing else.
 

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use hyper::body::Incoming;
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
@@ -16,7 +15,11 @@ use super::{
     socket::{BACKLOG, Socket, Stream},
     worker::{DRAIN, Workers},
 };
-use crate::{api::Body, places::Places, tls};
+use crate::{
+    api::{Body, Incoming},
+    places::Places,
+    tls,
+};
 
 /// Most connections for metrics and for what other members ask by HTTP: scrapers, probes and members are few.
 const OTHER_CONNECTIONS: usize = 1024;

@@ -1,8 +1,8 @@
 //! Clients that ping too often are sent away, by grpc-go's rule and with its words, which its clients understand: they
 //! come back and ping half as often. And who begins headers and does not end them is not waited for.
 //!
-//! HTTP/2 is hyper's. It answers pings and tells nobody, it has no GOAWAY with a text, and it knows no time. So this looks
-//! at the heads of the frames that pass in both directions, and speaks the last word itself, where one frame has ended and
+//! It is one rule for our HTTP/2 and for hyper's, which answers pings and tells nobody, and has no GOAWAY with a text. So this
+//! looks at the heads of the frames that pass in both directions, and speaks the last word itself, where one frame has ended and
 //! no other begun.
 
 use std::{
@@ -51,6 +51,11 @@ pub(super) struct UnderWay(Rc<Cell<usize>>);
 pub(super) struct Call(Rc<Cell<usize>>);
 
 impl UnderWay {
+    /// For who counts them by itself.
+    pub(super) fn count(&self) -> &Cell<usize> {
+        &self.0
+    }
+
     pub(super) fn begin(&self) -> Call {
         self.0.set(self.0.get() + 1);
         Call(Rc::clone(&self.0))

@@ -6,7 +6,6 @@ use std::{
 
 use clap::Parser;
 use http::{Request, Response};
-use hyper::body::Incoming;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{sync::watch, task::LocalSet, time::timeout};
 use tokio_rustls::TlsConnector;
@@ -20,7 +19,7 @@ use super::{
     socket::Socket,
 };
 use crate::{
-    api::Body,
+    api::{Body, Incoming},
     config::{Endpoint, LogConfig, LogOutput, TlsFlags, TlsVersions, Url},
     discovery,
     proxy::{
@@ -270,6 +269,7 @@ fn options(flags: &ProxyFlags) -> Options {
 
 fn settings(flags: &ProxyFlags) -> Settings {
     Settings {
+        http2: flags.http2,
         max_concurrent_streams: flags.max_concurrent_streams.min(MOST_STREAMS),
         min_ping_time: flags.pings.grpc_keepalive_min_time,
         keepalive_interval: Some(flags.pings.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),

@@ -9,7 +9,6 @@ use std::sync::{
     },
 };
 
-use hyper::body::Incoming;
 use tokio::{sync::watch, task::LocalSet};
 
 use super::{
@@ -18,7 +17,7 @@ use super::{
     listen::{places_of_others, serve_here},
 };
 use crate::{
-    api::{self, Body},
+    api::{self, Body, Incoming},
     failure::Failure,
     gateway,
     http::{Face, Recovering},

@@ -1,0 +1,212 @@
+//! A connection without its socket and its clock: how streams begin, go on and end (RFC 9113, 5.1).
+
+use std::task::Context;
+
+use http::{HeaderMap, Method, Request, StatusCode};
+
+use crate::{
+    Incoming, Limits, body,
+    error::{Code, Result, demand},
+    frame::{LARGEST, kind, setting},
+    output::Output,
+    request::{Fields, Refusal},
+    stream::{Answer, Inward, Progress, Stream},
+    streams::Streams,
+    window::{self, Window},
+};
+
+/// The ping behind the first GOAWAY.
+const PARTING: &[u8] = b"farewell";
+
+pub(crate) struct Connection<F, R: Answer> {
+    pub(crate) limits: Limits,
+    call: F,
+    pub(crate) streams: Streams<Stream<R>>,
+    pub(crate) out: Output,
+    window: Window,
+    /// The highest stream that the client has opened.
+    newest: u32,
+    /// The highest that was reset here. What comes for closed streams up to it may have been on its way, and is dropped.
+    forgiven: u32,
+    parting: Parting,
+    error_resets: usize,
+    pending_resets: usize,
+}
+
+/// RFC 9113, 6.8: calls that were on their way when the client was told are still taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Parting {
+    No,
+    Announced,
+    Behind(u32),
+}
+
+impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
+    pub(crate) fn new(limits: Limits, call: F) -> Self {
+        let windows = [limits.stream_window, limits.connection_window];
+        assert!(windows.iter().all(|window| (window::INITIAL..=LARGEST).contains(window)), "windows of {windows:?}");
+        let settings = [
+            (setting::MAX_CONCURRENT_STREAMS, limits.streams),
+            (setting::INITIAL_WINDOW_SIZE, limits.stream_window),
+            (setting::MAX_HEADER_LIST_SIZE, limits.header_bytes),
+        ];
+        let settings = settings.map(|(name, value)| [&name.to_be_bytes()[..], &value.to_be_bytes()].concat());
+        let mut out = Output::new();
+        out.frame(kind::SETTINGS, 0, 0, &settings.concat());
+        out.window_update(0, Some(limits.connection_window - window::INITIAL).filter(|more| *more > 0));
+        let (streams, window, parting) = (Streams::new(), Window::new(limits.connection_window), Parting::No);
+        Self { limits, call, streams, out, window, newest: 0, forgiven: 0, parting, error_resets: 0, pending_resets: 0 }
+    }
+
+    /// A whole block of headers.
+    pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
+        demand(id % 2 == 1, Code::Protocol, "a stream that is the server's to open")?;
+        if id <= self.newest {
+            return match self.streams.get(id) {
+                Some((stream, _)) if stream.inward.has_ended() => self.refuse(id, Code::StreamClosed),
+                Some(_) if ends && fields.are_trailers() => self.data(id, &[], 0, true),
+                Some(_) => self.refuse(id, Code::Protocol),
+                None => demand(id <= self.forgiven, Code::StreamClosed, "headers on a closed stream"),
+            };
+        }
+        self.newest = id;
+        if matches!(self.parting, Parting::Behind(_)) || self.streams.count() >= self.limits.streams as usize {
+            return self.refuse(id, Code::RefusedStream);
+        }
+        let (request, length) = match fields.request() {
+            Ok(request) => request,
+            Err(Refusal::Malformed) => return self.refuse(id, Code::Protocol),
+            Err(Refusal::TooLarge) => {
+                self.out.headers(id, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new(), true);
+                return if ends { Ok(()) } else { self.refuse(id, Code::NoError) };
+            }
+        };
+        self.streams.insert(id, |waker| {
+            let ((feed, body), bodiless) = (body::open(waker.clone()), request.method() == Method::HEAD);
+            let inward = Inward::new(feed, self.limits.stream_window, length);
+            Stream::new(id, inward, (self.call)(request.map(|()| body)), bodiless)
+        });
+        if ends { self.data(id, &[], 0, true) } else { Ok(()) }
+    }
+
+    /// `counted`: bytes with their padding.
+    pub(crate) fn data(&mut self, id: u32, data: &[u8], counted: usize, ends: bool) -> Result<()> {
+        self.was_opened(id)?;
+        demand(self.window.admit(counted), Code::FlowControl, "more data than the window admits")?;
+        let Some((stream, _)) = self.streams.get(id) else {
+            self.window.free(counted);
+            return if id <= self.forgiven { Ok(()) } else { self.refuse(id, Code::StreamClosed) };
+        };
+        if let Err(code) = stream.inward.take(data, counted, ends) {
+            return self.refuse(id, code);
+        }
+        stream.reopen(&mut self.window, &mut self.out);
+        Ok(())
+    }
+
+    /// The client takes a call back.
+    pub(crate) fn cancel(&mut self, id: u32) -> Result<()> {
+        self.was_opened(id)?;
+        self.pending_resets += usize::from(self.close(id).is_some_and(|stream| !stream.was_polled));
+        demand(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
+    }
+
+    /// The client takes so many more bytes of a stream, or (0) of all.
+    pub(crate) fn grant(&mut self, id: u32, bytes: u32) -> Result<()> {
+        if id == 0 {
+            self.out.window += i64::from(bytes);
+            demand(bytes > 0, Code::Protocol, "a window that grows by nothing")?;
+            return demand(self.out.window <= LARGEST.into(), Code::FlowControl, "a window that is too large");
+        }
+        self.was_opened(id)?;
+        let Some((stream, waker)) = self.streams.get(id) else { return Ok(()) };
+        if bytes == 0 || !stream.grant(bytes, &self.out) {
+            return self.refuse(id, if bytes == 0 { Code::Protocol } else { Code::FlowControl });
+        }
+        if stream.has_unsent() {
+            waker.wake_by_ref();
+        }
+        Ok(())
+    }
+
+    /// The initial window has grown, and with it that of every stream (RFC 9113, 6.9.2).
+    pub(crate) fn widen(&mut self) -> Result<()> {
+        for (stream, waker) in self.streams.all() {
+            demand(stream.grant(0, &self.out), Code::FlowControl, "a window that is too large")?;
+            if stream.has_unsent() {
+                waker.wake_by_ref();
+            }
+        }
+        Ok(())
+    }
+
+    fn was_opened(&self, id: u32) -> Result<()> {
+        demand(id % 2 == 1 && id <= self.newest, Code::Protocol, "a frame of a stream that was never opened")
+    }
+
+    /// An error of one stream (RFC 9113, 5.4.2).
+    fn refuse(&mut self, id: u32, code: Code) -> Result<()> {
+        self.reset(id, code);
+        self.error_resets += 1;
+        demand(self.error_resets <= self.limits.error_resets, Code::EnhanceYourCalm, "too_many_internal_resets")
+    }
+
+    fn reset(&mut self, id: u32, code: Code) {
+        self.close(id);
+        self.out.reset(id, code);
+        self.forgiven = self.forgiven.max(id);
+    }
+
+    fn close(&mut self, id: u32) -> Option<Stream<R>> {
+        self.streams.remove(id).inspect(|stream| self.window.free(stream.inward.held))
+    }
+
+    /// Polls the streams whose turn it is, as long as it `may`.
+    pub(crate) fn run(&mut self, mut may: impl FnMut(&Output) -> bool) {
+        self.pending_resets = 0;
+        while may(&self.out)
+            && let Some(slot) = self.streams.next(self.out.room() > 0)
+        {
+            let Some((stream, waker)) = self.streams.at(slot) else { continue };
+            let id = stream.id;
+            match stream.poll(&mut Context::from_waker(waker), &mut self.out) {
+                Progress::Waits => stream.reopen(&mut self.window, &mut self.out),
+                Progress::Blocked => {
+                    stream.reopen(&mut self.window, &mut self.out);
+                    self.streams.block(slot);
+                }
+                Progress::Done if stream.inward.has_ended() => drop(self.close(id)),
+                // The rest of the request is not needed (RFC 9113, 8.1).
+                Progress::Done => self.reset(id, Code::NoError),
+                Progress::Failed => self.reset(id, Code::Internal),
+            }
+        }
+        self.out.window_update(0, self.window.update());
+    }
+
+    /// Tells the client to begin nothing more.
+    pub(crate) fn part(&mut self) {
+        self.parting = Parting::Announced;
+        self.out.go_away(LARGEST, Code::NoError, "");
+        self.out.frame(kind::PING, 0, 0, PARTING);
+    }
+
+    pub(crate) fn pong(&mut self, payload: &[u8]) {
+        if self.parting == Parting::Announced && payload == PARTING {
+            self.parting = Parting::Behind(self.newest);
+            self.out.go_away(self.newest, Code::NoError, "");
+        }
+    }
+
+    pub(crate) fn has_parted(&self) -> bool {
+        matches!(self.parting, Parting::Behind(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
+    }
+
+    /// Drops all calls. What is left to be written, with a last word if there is one.
+    pub(crate) fn end(mut self, why: Option<(Code, &str)>) -> Output {
+        if let Some((code, words)) = why {
+            self.out.go_away(if let Parting::Behind(last) = self.parting { last } else { self.newest }, code, words);
+        }
+        self.out
+    }
+}

@@ -1,0 +1,32 @@
+//! Why a stream or a connection ends before its time.
+
+/// The error codes that a server has use for (RFC 9113, 7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    NoError = 0,
+    Protocol = 1,
+    Internal = 2,
+    FlowControl = 3,
+    StreamClosed = 5,
+    FrameSize = 6,
+    RefusedStream = 7,
+    Compression = 9,
+    EnhanceYourCalm = 11,
+}
+
+/// Why a connection did not end in order.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// The client was sent away, with this code and these words.
+    #[error("the client was sent away: {1} ({0:?})")]
+    SentAway(Code, &'static str),
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// A connection error unless it holds (RFC 9113, 5.4.1).
+pub(crate) fn demand(holds: bool, code: Code, otherwise: &'static str) -> Result<()> {
+    if holds { Ok(()) } else { Err(Error::SentAway(code, otherwise)) }
+}

@@ -1,0 +1,102 @@
+//! Frames (RFC 9113, 4 and 6), and what can be said against one without knowing any other.
+
+use crate::error::{Code, Result, demand};
+
+/// What a client says first (RFC 9113, 3.4).
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Bytes of a frame's head.
+pub(crate) const HEAD: usize = 9;
+/// The largest payload that everybody takes. This side takes no more, and sends no more.
+pub(crate) const MAX_PAYLOAD: usize = 16_384;
+/// Stream identifiers and windows have 31 bits.
+pub(crate) const LARGEST: u32 = u32::MAX >> 1;
+
+pub(crate) mod kind {
+    pub(crate) const DATA: u8 = 0;
+    pub(crate) const HEADERS: u8 = 1;
+    pub(crate) const PRIORITY: u8 = 2;
+    pub(crate) const RST_STREAM: u8 = 3;
+    pub(crate) const SETTINGS: u8 = 4;
+    pub(crate) const PUSH_PROMISE: u8 = 5;
+    pub(crate) const PING: u8 = 6;
+    pub(crate) const GOAWAY: u8 = 7;
+    pub(crate) const WINDOW_UPDATE: u8 = 8;
+    pub(crate) const CONTINUATION: u8 = 9;
+}
+
+pub(crate) mod flag {
+    pub(crate) const END_STREAM: u8 = 0x01;
+    pub(crate) const ACK: u8 = 0x01;
+    pub(crate) const END_HEADERS: u8 = 0x04;
+    pub(crate) const PADDED: u8 = 0x08;
+    pub(crate) const PRIORITY: u8 = 0x20;
+}
+
+pub(crate) mod setting {
+    pub(crate) const HEADER_TABLE_SIZE: u16 = 1;
+    pub(crate) const ENABLE_PUSH: u16 = 2;
+    pub(crate) const MAX_CONCURRENT_STREAMS: u16 = 3;
+    pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
+    pub(crate) const MAX_FRAME_SIZE: u16 = 5;
+    pub(crate) const MAX_HEADER_LIST_SIZE: u16 = 6;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head {
+    pub(crate) length: usize,
+    pub(crate) kind: u8,
+    pub(crate) flags: u8,
+    pub(crate) stream: u32,
+}
+
+impl Head {
+    /// None: there are too few bytes yet.
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD>()?;
+        Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream: number(&stream) })
+    }
+
+    pub(crate) fn bytes(self) -> [u8; HEAD] {
+        let ([.., a, b, c], [d, e, f, g]) = (self.length.to_be_bytes(), self.stream.to_be_bytes());
+        [a, b, c, self.kind, self.flags, d, e, f, g]
+    }
+
+    pub(crate) fn has(self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    /// Whether a client may send a frame of this kind and length on this stream.
+    pub(crate) fn check(self) -> Result<()> {
+        let (of_stream, length) = (self.stream != 0, self.length);
+        let (placed, sized) = match self.kind {
+            kind::DATA | kind::HEADERS | kind::CONTINUATION => (of_stream, true),
+            kind::PRIORITY => (of_stream, length == 5),
+            kind::RST_STREAM => (of_stream, length == 4),
+            kind::SETTINGS if self.has(flag::ACK) => (!of_stream, length == 0),
+            kind::SETTINGS => (!of_stream, length.is_multiple_of(6)),
+            kind::PUSH_PROMISE => (false, true),
+            kind::PING => (!of_stream, length == 8),
+            kind::GOAWAY => (!of_stream, length >= 8),
+            kind::WINDOW_UPDATE => (true, length == 4),
+            _ => (true, true),
+        };
+        demand(placed, Code::Protocol, "a frame that has no place on its stream")?;
+        demand(sized && length <= MAX_PAYLOAD, Code::FrameSize, "a frame of a wrong size")
+    }
+
+    /// Of DATA and HEADERS.
+    pub(crate) fn unpadded(self, payload: &[u8]) -> Result<&[u8]> {
+        if !self.has(flag::PADDED) {
+            return Ok(payload);
+        }
+        let padding = payload.first().map_or(0, |padding| usize::from(*padding));
+        demand(padding < payload.len(), Code::Protocol, "more padding than frame")?;
+        Ok(&payload[1..payload.len() - padding])
+    }
+}
+
+/// The 31 bits that a payload begins with.
+pub(crate) fn number(payload: &[u8]) -> u32 {
+    u32::from_be_bytes(*payload.first_chunk().expect("its length was checked")) & LARGEST
+}

@@ -1,0 +1,92 @@
+//! From a block of headers to its fields.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{FIRST_DYNAMIC, Field, TABLE_BYTES, field::STATIC, huffman};
+
+pub(crate) struct Decoder {
+    /// Newest first.
+    table: VecDeque<Field>,
+    size: usize,
+    capacity: usize,
+}
+
+impl Decoder {
+    pub(crate) fn new() -> Self {
+        Self { table: VecDeque::new(), size: 0, capacity: TABLE_BYTES }
+    }
+
+    /// Shows each field of a whole block (section 6). None: it cannot be read, and neither can any that follows; or `each` has
+    /// had enough.
+    pub(crate) fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&Field) -> Option<()>) -> Option<()> {
+        while matches!(block.first(), Some(0x20..0x40)) {
+            self.capacity = integer(&mut block, 5).filter(|capacity| *capacity <= TABLE_BYTES)?;
+            self.evict();
+        }
+        while let Some(first) = block.first() {
+            match first {
+                0x80.. => each(self.entry(integer(&mut block, 7)?)?)?,
+                0x40..0x80 => {
+                    let field = self.literal(&mut block, 6)?;
+                    each(&field)?;
+                    self.size += field.size;
+                    self.table.push_front(field);
+                    self.evict();
+                }
+                // A new capacity stands at the beginning only (section 4.2).
+                0x20..0x40 => return None,
+                ..0x20 => each(&self.literal(&mut block, 4)?)?,
+            }
+        }
+        Some(())
+    }
+
+    fn entry(&self, index: usize) -> Option<&Field> {
+        match index.checked_sub(FIRST_DYNAMIC) {
+            Some(age) => self.table.get(age),
+            None => STATIC.get(index.checked_sub(1)?),
+        }
+    }
+
+    fn literal(&self, block: &mut &[u8], bits: u32) -> Option<Field> {
+        let name = match integer(block, bits)? {
+            0 => string(block)?,
+            index => self.entry(index)?.name.clone(),
+        };
+        Some(Field::new(name, string(block)?))
+    }
+
+    /// An entry that is larger than the table empties it (section 4.4).
+    fn evict(&mut self) {
+        while self.size > self.capacity {
+            self.size -= self.table.pop_back().expect("the size is that of the entries").size;
+        }
+    }
+}
+
+/// Section 5.1, with a prefix of so many bits. Nothing here is as large as 2²⁸.
+fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
+    let full = (1 << bits) - 1;
+    let mut value = usize::from(*block.split_off_first()?) & full;
+    if value < full {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *block.split_off_first()?;
+        value += usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// Section 5.2.
+fn string(block: &mut &[u8]) -> Option<Bytes> {
+    let coded = *block.first()? >= 0x80;
+    let length = integer(block, 7)?;
+    let bytes = block.split_off(..length)?;
+    if coded { huffman::decode(bytes).map(Bytes::from) } else { Some(Bytes::copy_from_slice(bytes)) }
+}

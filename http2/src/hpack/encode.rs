@@ -1,0 +1,75 @@
+//! From fields to a block of headers. Only the two that every gRPC response has are indexed; the rest is rare, and spelled out.
+
+use http::{HeaderMap, StatusCode};
+
+use super::{FIRST_DYNAMIC, TABLE_BYTES, field::is_of_connection};
+
+const COMMON: [(&str, &[u8]); 2] = [("content-type", b"application/grpc"), ("grpc-status", b"0")];
+/// `:status: 200` in the static table.
+const STATUS_OK: usize = 8;
+
+pub(crate) enum Encoder {
+    /// Which of [`COMMON`] are in the client's table, newest first.
+    Indexing(Vec<usize>),
+    /// The client wants a smaller table, and is yet to be told that there is none.
+    Shrinking,
+    Plain,
+}
+
+impl Encoder {
+    pub(crate) fn new() -> Self {
+        Self::Indexing(Vec::new())
+    }
+
+    /// The client's `SETTINGS_HEADER_TABLE_SIZE`.
+    pub(crate) fn limit(&mut self, bytes: u32) {
+        if (bytes as usize) < TABLE_BYTES {
+            *self = Self::Shrinking;
+        }
+    }
+
+    /// Appends one block. Trailers have no status.
+    pub(crate) fn encode(&mut self, status: Option<StatusCode>, fields: &HeaderMap, out: &mut Vec<u8>) {
+        if matches!(self, Self::Shrinking) {
+            integer(0x20, 5, 0, out);
+            *self = Self::Plain;
+        }
+        match status {
+            Some(StatusCode::OK) => integer(0x80, 7, STATUS_OK, out),
+            Some(other) => self.field(":status", other.as_str().as_bytes(), out),
+            None => {}
+        }
+        for (name, value) in fields.iter().filter(|(name, _)| !is_of_connection(name)) {
+            self.field(name.as_str(), value.as_bytes(), out);
+        }
+    }
+
+    fn field(&mut self, name: &str, value: &[u8], out: &mut Vec<u8>) {
+        match (self, COMMON.iter().position(|common| *common == (name, value))) {
+            (Self::Indexing(table), Some(common)) => {
+                if let Some(age) = table.iter().position(|entry| *entry == common) {
+                    return integer(0x80, 7, FIRST_DYNAMIC + age, out);
+                }
+                table.insert(0, common);
+                out.push(0x40);
+            }
+            _ => out.push(0),
+        }
+        for string in [name.as_bytes(), value] {
+            integer(0, 7, string.len(), out);
+            out.extend_from_slice(string);
+        }
+    }
+}
+
+/// Section 5.1: behind `pattern`, with a prefix of so many bits.
+fn integer(pattern: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
+    let full = (1 << bits) - 1;
+    out.push(pattern | value.min(full) as u8);
+    let Some(mut rest) = value.checked_sub(full) else { return };
+    while rest >= 0x80 {
+        out.push(0x80 | (rest & 0x7f) as u8);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}

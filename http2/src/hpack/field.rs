@@ -1,0 +1,72 @@
+//! A header field, understood once: the tables hold it so, and a request that names it by its index parses nothing.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use http::{
+    HeaderName, HeaderValue, Method,
+    header::TE,
+    uri::{Authority, PathAndQuery, Scheme},
+};
+
+pub(crate) struct Field {
+    pub(super) name: Bytes,
+    /// By RFC 7541, 4.1.
+    pub(crate) size: usize,
+    /// None: a request with it is malformed (RFC 9113, 8.2). It has its place in the table all the same.
+    pub(crate) meaning: Option<Meaning>,
+}
+
+pub(crate) enum Meaning {
+    Method(Method),
+    Scheme(Scheme),
+    Authority(Authority),
+    Path(PathAndQuery),
+    Header(HeaderName, HeaderValue),
+}
+
+impl Field {
+    pub(super) fn new(name: Bytes, value: Bytes) -> Self {
+        Self { size: name.len() + value.len() + 32, meaning: meaning(&name, value), name }
+    }
+}
+
+fn meaning(name: &[u8], value: Bytes) -> Option<Meaning> {
+    Some(match name {
+        b":method" => Meaning::Method(Method::from_bytes(&value).ok()?),
+        b":scheme" => Meaning::Scheme(Scheme::try_from(&value[..]).ok()?),
+        b":authority" => Meaning::Authority(Authority::from_maybe_shared(value).ok()?),
+        b":path" if !value.is_empty() => Meaning::Path(PathAndQuery::from_maybe_shared(value).ok()?),
+        _ => {
+            let name = HeaderName::from_lowercase(name).ok()?;
+            if is_of_connection(&name) || (name == TE && value != "trailers") {
+                return None;
+            }
+            Meaning::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
+        }
+    })
+}
+
+/// What only HTTP/1 has (RFC 9113, 8.2.2).
+pub(super) fn is_of_connection(name: &HeaderName) -> bool {
+    matches!(name.as_str(), "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade")
+}
+
+pub(super) const STATIC_ENTRIES: usize = 61;
+
+/// RFC 7541, appendix A, from index 1 on.
+pub(super) static STATIC: LazyLock<[Field; STATIC_ENTRIES]> = LazyLock::new(|| {
+    let mut entries = ":authority|:method=GET|:method=POST|:path=/|:path=/index.html|:scheme=http|:scheme=https|:status=200|\
+        :status=204|:status=206|:status=304|:status=400|:status=404|:status=500|accept-charset|accept-encoding=gzip, deflate|\
+        accept-language|accept-ranges|accept|access-control-allow-origin|age|allow|authorization|cache-control|content-disposition|\
+        content-encoding|content-language|content-length|content-location|content-range|content-type|cookie|date|etag|expect|expires|\
+        from|host|if-match|if-modified-since|if-none-match|if-range|if-unmodified-since|last-modified|link|location|max-forwards|\
+        proxy-authenticate|proxy-authorization|range|referer|refresh|retry-after|server|set-cookie|strict-transport-security|\
+        transfer-encoding|user-agent|vary|via|www-authenticate"
+        .split('|');
+    std::array::from_fn(|_| {
+        let entry = entries.next().expect("there are as many");
+        let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+        Field::new(name.into(), value.into())
+    })
+});

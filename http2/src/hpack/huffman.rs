@@ -1,0 +1,58 @@
+//! The Huffman code of RFC 7541, appendix B. It is canonical: codes count up by length and then by symbol, so their lengths say all.
+
+use std::sync::LazyLock;
+
+/// Bits of the code of each byte, and of the end of a string.
+const LENGTHS: [u8; 257] = [
+    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
+    28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,
+    10, 13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6, 15, 5, 6,
+    5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, 6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7, 15, 11, 14, 13, 28, 20, 22, 20, 20, 22, 22,
+    22, 23, 22, 23, 23, 23, 23, 23, 24, 23, 24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, 22, 21, 20,
+    22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23, 23, 21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22, 23,
+    26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24, 25, 19, 21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28,
+    27, 27, 27, 20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28,
+    27, 27, 27, 27, 27, 26, 30,
+];
+
+/// The codes of one length.
+struct Rank {
+    bits: u32,
+    first: u32,
+    symbols: Vec<usize>,
+}
+
+/// Shortest first.
+static RANKS: LazyLock<Vec<Rank>> = LazyLock::new(|| {
+    let mut next = 0;
+    let rank = |bits: u32| {
+        let symbols: Vec<_> = (0..LENGTHS.len()).filter(|symbol| u32::from(LENGTHS[*symbol]) == bits).collect();
+        let first = next << 1;
+        next = first + symbols.len() as u32;
+        (!symbols.is_empty()).then_some(Rank { bits, first, symbols })
+    };
+    (1..=30).filter_map(rank).collect()
+});
+
+/// None: it holds the end of a string, or is padded with anything but up to seven ones (section 5.2).
+pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(coded.len() * 8 / 5);
+    // The bits that are next, from the top on, and how many.
+    let (mut ahead, mut held) = (0_u64, 0);
+    loop {
+        while held <= 56
+            && let Some(byte) = coded.split_off_first()
+        {
+            ahead |= u64::from(*byte) << (56 - held);
+            held += 8;
+        }
+        let found = RANKS.iter().take_while(|rank| rank.bits <= held).find_map(|rank| {
+            let code = (ahead >> (64 - rank.bits)) as u32;
+            Some((rank.bits, *rank.symbols.get((code - rank.first) as usize)?))
+        });
+        let Some((bits, symbol)) = found else { return (held < 8 && ahead.leading_ones() == held).then_some(out) };
+        out.push(u8::try_from(symbol).ok()?);
+        ahead <<= bits;
+        held -= bits;
+    }
+}

@@ -1,0 +1,15 @@
+//! Header compression (RFC 7541).
+
+mod decode;
+mod encode;
+mod field;
+mod huffman;
+
+pub(crate) use decode::Decoder;
+pub(crate) use encode::Encoder;
+pub(crate) use field::{Field, Meaning};
+
+/// What a dynamic table may hold unless its reader says otherwise, in bytes as section 4.1 counts them.
+const TABLE_BYTES: usize = 4_096;
+/// Index of the newest entry of a dynamic table.
+const FIRST_DYNAMIC: usize = field::STATIC_ENTRIES + 1;

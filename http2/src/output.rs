@@ -1,0 +1,114 @@
+//! What waits to be written, and how much more the client takes.
+
+use http::{HeaderMap, StatusCode};
+
+use crate::{
+    error::Code,
+    frame::{HEAD, Head, MAX_PAYLOAD, flag, kind},
+    hpack::Encoder,
+    window,
+};
+
+/// Bodies fill the buffer up to here: enough that the fixed cost of a write is nothing.
+const ROOM: usize = 128 << 10;
+/// Only answers to what the client sends fill it further. From here on it is not read from.
+const CLOGGED: usize = ROOM + (64 << 10);
+/// A buffer of at most this size is kept for the next turn; idle connections are many.
+const KEPT: usize = 4 << 10;
+
+pub(crate) struct Output {
+    bytes: Vec<u8>,
+    /// Of them, what the socket has taken.
+    written: usize,
+    pub(crate) encoder: Encoder,
+    /// What the client takes of all streams together.
+    pub(crate) window: i64,
+    /// And of each, beside what it has said of that one.
+    pub(crate) initial_window: i64,
+}
+
+impl Output {
+    pub(crate) fn new() -> Self {
+        let window = window::INITIAL.into();
+        Self { bytes: Vec::new(), written: 0, encoder: Encoder::new(), window, initial_window: window }
+    }
+
+    pub(crate) fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.bytes.extend_from_slice(&Head { length: payload.len(), kind, flags, stream }.bytes());
+        self.bytes.extend_from_slice(payload);
+    }
+
+    pub(crate) fn reset(&mut self, stream: u32, code: Code) {
+        self.frame(kind::RST_STREAM, 0, stream, &(code as u32).to_be_bytes());
+    }
+
+    pub(crate) fn window_update(&mut self, stream: u32, bytes: Option<u32>) {
+        if let Some(bytes) = bytes {
+            self.frame(kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
+        }
+    }
+
+    pub(crate) fn go_away(&mut self, last: u32, code: Code, words: &str) {
+        self.frame(kind::GOAWAY, 0, 0, &[&last.to_be_bytes(), &(code as u32).to_be_bytes(), words.as_bytes()].concat());
+    }
+
+    /// Trailers have no status.
+    pub(crate) fn headers(&mut self, stream: u32, status: Option<StatusCode>, fields: &HeaderMap, ends: bool) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(&[0; HEAD]);
+        self.encoder.encode(status, fields, &mut self.bytes);
+        let length = (self.bytes.len() - start - HEAD).min(MAX_PAYLOAD);
+        let rest = self.bytes.split_off(start + HEAD + length);
+        let flags = when(ends, flag::END_STREAM) | when(rest.is_empty(), flag::END_HEADERS);
+        self.bytes[start..][..HEAD].copy_from_slice(&Head { length, kind: kind::HEADERS, flags, stream }.bytes());
+        let mut pieces = rest.chunks(MAX_PAYLOAD);
+        while let Some(piece) = pieces.next() {
+            self.frame(kind::CONTINUATION, when(pieces.len() == 0, flag::END_HEADERS), stream, piece);
+        }
+    }
+
+    /// Bytes of bodies that may be added now.
+    pub(crate) fn room(&self) -> usize {
+        ROOM.saturating_sub(self.bytes.len()).min(usize::try_from(self.window).unwrap_or(0))
+    }
+
+    pub(crate) fn data(&mut self, stream: u32, data: &[u8], ends: bool) {
+        self.window -= data.len() as i64;
+        let mut pieces = data.chunks(MAX_PAYLOAD);
+        if pieces.len() > 1 {
+            self.bytes.reserve(CLOGGED.saturating_sub(self.bytes.len()));
+        }
+        while let Some(piece) = pieces.next() {
+            self.frame(kind::DATA, when(ends && pieces.len() == 0, flag::END_STREAM), stream, piece);
+        }
+    }
+
+    pub(crate) fn is_clogged(&self) -> bool {
+        self.bytes.len() >= CLOGGED
+    }
+
+    pub(crate) fn unwritten(&self) -> &[u8] {
+        &self.bytes[self.written..]
+    }
+
+    /// Whether all that waits is the answer to one ping.
+    pub(crate) fn is_lone_pong(&self) -> bool {
+        let is_pong = |head: Head| head.kind == kind::PING && head.has(flag::ACK);
+        self.written == 0 && self.bytes.len() == HEAD + 8 && Head::read(&self.bytes).is_some_and(is_pong)
+    }
+
+    pub(crate) fn advance(&mut self, written: usize) {
+        self.written += written;
+        if self.written == self.bytes.len() {
+            self.written = 0;
+            self.bytes.clear();
+            if self.bytes.capacity() > KEPT {
+                self.bytes = Vec::with_capacity(KEPT);
+            }
+        }
+    }
+}
+
+fn when(set: bool, flag: u8) -> u8 {
+    if set { flag } else { 0 }
+}

@@ -1,0 +1,154 @@
+//! From bytes, cut anywhere, to what a connection has to know.
+
+use http::Request;
+
+use crate::{
+    Incoming,
+    connection::Connection,
+    error::{Code, Result, demand},
+    frame::{self, HEAD, Head, LARGEST, MAX_PAYLOAD, PREFACE, flag, kind, setting},
+    hpack::Decoder,
+    request::Fields,
+    stream::Answer,
+};
+
+/// Frames that a block of headers may have beyond those that the largest one needs (CVE-2024-27316).
+const SPARE_FRAMES: usize = 5;
+
+pub(crate) struct Receiver<F, R: Answer> {
+    pub(crate) connection: Connection<F, R>,
+    /// What is still to come of it.
+    preface: &'static [u8],
+    has_settings: bool,
+    /// The beginning of a frame.
+    partial: Vec<u8>,
+    unended: Option<Block>,
+    decoder: Decoder,
+}
+
+/// Headers in several frames.
+struct Block {
+    first: Head,
+    bytes: Vec<u8>,
+    frames: usize,
+}
+
+impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
+    pub(crate) fn new(connection: Connection<F, R>) -> Self {
+        let (partial, decoder) = (Vec::new(), Decoder::new());
+        Self { connection, preface: PREFACE, has_settings: false, partial, unended: None, decoder }
+    }
+
+    /// After an error nothing more may be given.
+    pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
+        let seen = ..self.preface.len().min(bytes.len());
+        demand(self.preface.split_off(seen) == bytes.split_off(seen), Code::Protocol, "this is not HTTP/2")?;
+        let initial_window = self.connection.out.initial_window;
+        while !bytes.is_empty() {
+            if self.partial.is_empty()
+                && let Some(whole) = bytes.split_off(..needed(bytes)?)
+            {
+                self.frame(whole)?;
+                continue;
+            }
+            let (more, rest) = bytes.split_at(bytes.len().min(needed(&self.partial)? - self.partial.len()));
+            self.partial.extend_from_slice(more);
+            bytes = rest;
+            if self.partial.len() == needed(&self.partial)? {
+                let whole = std::mem::take(&mut self.partial);
+                self.frame(&whole)?;
+            }
+        }
+        // Once for all settings that came, for it walks over every stream.
+        if self.connection.out.initial_window > initial_window { self.connection.widen() } else { Ok(()) }
+    }
+
+    fn frame(&mut self, whole: &[u8]) -> Result<()> {
+        let (head, payload) = (Head::read(whole).expect("it is whole"), &whole[HEAD..]);
+        self.has_settings |= head.kind == kind::SETTINGS;
+        demand(self.has_settings, Code::Protocol, "no settings behind the preface")?;
+        if let Some(block) = self.unended.take() {
+            let continues = head.kind == kind::CONTINUATION && head.stream == block.first.stream;
+            demand(continues, Code::Protocol, "a frame in the middle of headers")?;
+            return self.continuation(block, head, payload);
+        }
+        let connection = &mut self.connection;
+        match head.kind {
+            kind::DATA => {
+                connection.data(head.stream, head.unpadded(payload)?, head.length, head.has(flag::END_STREAM))?
+            }
+            kind::HEADERS => self.headers(head, head.unpadded(payload)?)?,
+            kind::CONTINUATION => demand(false, Code::Protocol, "a continuation of nothing")?,
+            kind::PRIORITY => _ = behind_priority(head, payload)?,
+            kind::RST_STREAM => connection.cancel(head.stream)?,
+            kind::SETTINGS if !head.has(flag::ACK) => self.settings(payload)?,
+            kind::PING if head.has(flag::ACK) => connection.pong(payload),
+            kind::PING => connection.out.frame(kind::PING, flag::ACK, 0, payload),
+            kind::WINDOW_UPDATE => connection.grant(head.stream, frame::number(payload))?,
+            // A client that says GOAWAY closes the connection when it is done; what is not known is dropped (RFC 9113, 5.5).
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn headers(&mut self, head: Head, payload: &[u8]) -> Result<()> {
+        let bytes = if head.has(flag::PRIORITY) { behind_priority(head, payload)? } else { payload };
+        if head.has(flag::END_HEADERS) {
+            return self.block(head, bytes);
+        }
+        self.continuation(Block { first: head, bytes: Vec::new(), frames: 0 }, head, bytes)
+    }
+
+    fn continuation(&mut self, mut block: Block, head: Head, bytes: &[u8]) -> Result<()> {
+        block.frames += 1;
+        let most = self.connection.limits.header_bytes as usize / MAX_PAYLOAD + SPARE_FRAMES;
+        demand(block.frames <= most, Code::EnhanceYourCalm, "too_many_continuations")?;
+        block.bytes.extend_from_slice(bytes);
+        if head.has(flag::END_HEADERS) {
+            return self.block(block.first, &block.bytes);
+        }
+        self.unended = Some(block);
+        Ok(())
+    }
+
+    /// Every block is decoded, whatever becomes of its stream: it may change the table.
+    fn block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
+        let mut fields = Fields::new(self.connection.limits.header_bytes);
+        let decoded = self.decoder.decode(bytes, |field| fields.add(field));
+        demand(decoded.is_some(), Code::Compression, "headers that cannot be read, or are far too large")?;
+        self.connection.headers(first.stream, fields, first.has(flag::END_STREAM))
+    }
+
+    /// RFC 9113, 6.5.2.
+    fn settings(&mut self, payload: &[u8]) -> Result<()> {
+        let out = &mut self.connection.out;
+        for &[a, b, value @ ..] in payload.as_chunks::<6>().0 {
+            let value = u32::from_be_bytes(value);
+            match u16::from_be_bytes([a, b]) {
+                setting::HEADER_TABLE_SIZE => out.encoder.limit(value),
+                setting::ENABLE_PUSH => demand(value <= 1, Code::Protocol, "push is neither on nor off")?,
+                setting::INITIAL_WINDOW_SIZE => {
+                    demand(value <= LARGEST, Code::FlowControl, "a window that is too large")?;
+                    out.initial_window = value.into();
+                }
+                setting::MAX_FRAME_SIZE => {
+                    demand((MAX_PAYLOAD..1 << 24).contains(&(value as usize)), Code::Protocol, "no size for frames")?;
+                }
+                _ => {}
+            }
+        }
+        out.frame(kind::SETTINGS, flag::ACK, 0, &[]);
+        Ok(())
+    }
+}
+
+/// Bytes of the frame that begins so, as far as that is known.
+fn needed(beginning: &[u8]) -> Result<usize> {
+    Head::read(beginning).map_or(Ok(HEAD), |head| head.check().map(|()| HEAD + head.length))
+}
+
+fn behind_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
+    demand(payload.len() >= 5, Code::FrameSize, "half a priority")?;
+    demand(frame::number(payload) != head.stream, Code::Protocol, "a stream that depends on itself")?;
+    Ok(&payload[5..])
+}

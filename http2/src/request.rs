@@ -1,0 +1,88 @@
+//! From fields to a request, if they make one (RFC 9113, 8.1 to 8.3).
+
+use http::{HeaderMap, Method, Request, Uri, Version, header::CONTENT_LENGTH, uri};
+
+use crate::hpack::{Field, Meaning};
+
+/// Headers that are so many times too large are not read to their end: a few bytes can name a long entry of the table again and again.
+const HOPELESS: usize = 16;
+
+/// Why they make none.
+pub(crate) enum Refusal {
+    Malformed,
+    TooLarge,
+}
+
+/// The fields of one block so far.
+pub(crate) struct Fields {
+    method: Option<Method>,
+    target: uri::Parts,
+    headers: HeaderMap,
+    size: usize,
+    most: usize,
+    refusal: Option<Refusal>,
+}
+
+impl Fields {
+    pub(crate) fn new(most: u32) -> Self {
+        let (target, headers) = Default::default();
+        Self { method: None, target, headers, size: 0, most: most as usize, refusal: None }
+    }
+
+    /// None: no more of them.
+    pub(crate) fn add(&mut self, field: &Field) -> Option<()> {
+        self.size += field.size;
+        if self.size > self.most {
+            self.refusal = Some(Refusal::TooLarge);
+            return (self.size / HOPELESS <= self.most).then_some(());
+        }
+        let fits = match &field.meaning {
+            Some(Meaning::Header(name, value)) => self.headers.try_append(name, value.clone()).is_ok(),
+            // The others stand in front, each once.
+            Some(_) if !self.headers.is_empty() => false,
+            Some(Meaning::Method(method)) => self.method.replace(method.clone()).is_none(),
+            Some(Meaning::Scheme(scheme)) => self.target.scheme.replace(scheme.clone()).is_none(),
+            Some(Meaning::Authority(authority)) => self.target.authority.replace(authority.clone()).is_none(),
+            Some(Meaning::Path(path)) => self.target.path_and_query.replace(path.clone()).is_none(),
+            None => false,
+        };
+        if !fits {
+            self.refusal = Some(Refusal::Malformed);
+        }
+        Some(())
+    }
+
+    pub(crate) fn are_trailers(&self) -> bool {
+        let uri::Parts { scheme, authority, path_and_query, .. } = &self.target;
+        matches!((&self.refusal, &self.method, scheme, authority, path_and_query), (None, None, None, None, None))
+    }
+
+    /// The request, and how long it says that its body is.
+    pub(crate) fn request(self) -> Result<(Request<()>, Option<u64>), Refusal> {
+        match self.refusal {
+            Some(refusal) => Err(refusal),
+            None => self.well_formed().ok_or(Refusal::Malformed),
+        }
+    }
+
+    fn well_formed(mut self) -> Option<(Request<()>, Option<u64>)> {
+        let mut length = None;
+        for said in self.headers.get_all(CONTENT_LENGTH) {
+            let said = said.to_str().ok().filter(|digits| !digits.starts_with('+'))?.parse().ok()?;
+            if *length.get_or_insert(said) != said {
+                return None;
+            }
+        }
+        self.target.scheme.as_ref().and(self.target.path_and_query.as_ref())?;
+        if self.target.authority.is_none() {
+            // A `Uri` has both or neither.
+            self.target.scheme = None;
+        }
+        let mut request = Request::new(());
+        *request.method_mut() = self.method.filter(|method| method != Method::CONNECT)?;
+        *request.uri_mut() = Uri::from_parts(self.target).ok()?;
+        *request.version_mut() = Version::HTTP_2;
+        *request.headers_mut() = self.headers;
+        Some((request, length))
+    }
+}

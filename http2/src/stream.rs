@@ -1,0 +1,181 @@
+//! One call: its request on the way in, its handler, its response on the way out.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use bytes::{Buf, Bytes};
+use http::{Response, header::CONTENT_LENGTH};
+use http_body::Body;
+
+use crate::{
+    body::Feed,
+    error::Code,
+    frame::{LARGEST, flag, kind},
+    output::Output,
+    window::Window,
+};
+
+/// Chunks that one response may give before the others have their turn.
+const CHUNKS_A_TURN: usize = 64;
+
+/// A response to come.
+pub(crate) trait Answer: Future<Output = Response<Self::Body>> + Unpin {
+    type Body: Body<Data = Bytes> + Unpin;
+}
+
+impl<R: Future<Output = Response<B>> + Unpin, B: Body<Data = Bytes> + Unpin> Answer for R {
+    type Body = B;
+}
+
+pub(crate) struct Stream<R: Answer> {
+    pub(crate) id: u32,
+    pub(crate) inward: Inward,
+    stage: Stage<R>,
+    /// The request is a `HEAD`.
+    bodiless: bool,
+    pub(crate) was_polled: bool,
+    /// What the client has granted beyond the initial window, less what was sent.
+    credit: i64,
+}
+
+enum Stage<R: Answer> {
+    Asked(R),
+    /// The body is polled when its last chunk has left, so a client that does not read stops its handler.
+    Answering(R::Body, Bytes),
+}
+
+/// How far a response got.
+pub(crate) enum Progress {
+    /// For its handler or its own window, either of which wakes it.
+    Waits,
+    /// The connection takes no more now.
+    Blocked,
+    Done,
+    Failed,
+}
+
+/// The request's side of a stream.
+pub(crate) struct Inward {
+    feed: Feed,
+    window: Window,
+    /// Bytes that came and still count against the windows.
+    pub(crate) held: usize,
+    /// Bytes to come, if the request said so.
+    announced: Option<u64>,
+}
+
+impl Inward {
+    pub(crate) fn new(feed: Feed, window: u32, announced: Option<u64>) -> Self {
+        Self { feed, window: Window::new(window), held: 0, announced }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.feed.has_ended()
+    }
+
+    /// `counted`: bytes with their padding. The error is one of the stream.
+    pub(crate) fn take(&mut self, data: &[u8], counted: usize, ends: bool) -> Result<(), Code> {
+        self.held += counted;
+        if self.has_ended() {
+            return Err(Code::StreamClosed);
+        }
+        if !self.window.admit(counted) {
+            return Err(Code::FlowControl);
+        }
+        if let Some(left) = &mut self.announced {
+            *left = left.checked_sub(data.len() as u64).filter(|left| !ends || *left == 0).ok_or(Code::Protocol)?;
+        }
+        self.feed.push(data, ends.then_some(Ok(())));
+        Ok(())
+    }
+}
+
+impl<R: Answer> Stream<R> {
+    pub(crate) fn new(id: u32, inward: Inward, answer: R, bodiless: bool) -> Self {
+        Self { id, inward, stage: Stage::Asked(answer), bodiless, was_polled: false, credit: 0 }
+    }
+
+    /// Whether its response has not begun.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        matches!(self.stage, Stage::Asked(_))
+    }
+
+    pub(crate) fn has_unsent(&self) -> bool {
+        matches!(&self.stage, Stage::Answering(_, chunk) if !chunk.is_empty())
+    }
+
+    /// False: its window would be larger than any may be.
+    pub(crate) fn grant(&mut self, bytes: u32, out: &Output) -> bool {
+        self.credit += i64::from(bytes);
+        self.credit + out.initial_window <= LARGEST.into()
+    }
+
+    /// Lets the client send as much again as was read.
+    pub(crate) fn reopen(&mut self, connection: &mut Window, out: &mut Output) {
+        let inward = &mut self.inward;
+        let read = inward.held - inward.feed.unread();
+        inward.held -= read;
+        connection.free(read);
+        if !inward.has_ended() {
+            inward.window.free(read);
+            out.window_update(self.id, inward.window.update());
+        }
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, out: &mut Output) -> Progress {
+        self.was_polled = true;
+        for _ in 0..CHUNKS_A_TURN {
+            if let Some(progress) = self.step(cx, out) {
+                return progress;
+            }
+        }
+        cx.waker().wake_by_ref();
+        Progress::Waits
+    }
+
+    /// None: it goes on.
+    fn step(&mut self, cx: &mut Context<'_>, out: &mut Output) -> Option<Progress> {
+        match &mut self.stage {
+            Stage::Asked(answer) => {
+                let Poll::Ready(response) = Pin::new(answer).poll(cx) else { return Some(Progress::Waits) };
+                let (mut head, body) = response.into_parts();
+                if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
+                    head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
+                }
+                let ends = self.bodiless || body.is_end_stream();
+                out.headers(self.id, Some(head.status), &head.headers, ends);
+                self.stage = Stage::Answering(body, Bytes::new());
+                return ends.then_some(Progress::Done);
+            }
+            Stage::Answering(body, chunk) if chunk.is_empty() => match Pin::new(body).poll_frame(cx) {
+                Poll::Pending => return Some(Progress::Waits),
+                Poll::Ready(Some(Err(_))) => return Some(Progress::Failed),
+                Poll::Ready(None) => out.frame(kind::DATA, flag::END_STREAM, self.id, &[]),
+                Poll::Ready(Some(Ok(frame))) => match frame.into_trailers() {
+                    Ok(trailers) => out.headers(self.id, None, &trailers, true),
+                    Err(frame) => {
+                        *chunk = frame.into_data().unwrap_or_default();
+                        return None;
+                    }
+                },
+            },
+            Stage::Answering(body, chunk) => {
+                let window = usize::try_from(self.credit + out.initial_window).unwrap_or(0);
+                let length = chunk.len().min(window).min(out.room());
+                let ends = length == chunk.len() && body.is_end_stream();
+                out.data(self.id, &chunk[..length], ends);
+                self.credit -= length as i64;
+                if length < chunk.len() {
+                    chunk.advance(length);
+                    return Some(if length == window { Progress::Waits } else { Progress::Blocked });
+                }
+                // Its memory goes now, and not with the next one, which may be hours away.
+                *chunk = Bytes::new();
+                return ends.then_some(Progress::Done);
+            }
+        }
+        Some(Progress::Done)
+    }
+}

@@ -1,0 +1,158 @@
+//! The open streams of a connection, and whose turn it is.
+//!
+//! A stream has a slot, and a slot has a waker for as long as it is there: a call allocates none. A wake that was meant for an
+//! earlier stream of the slot polls the present one for nothing, which futures must bear.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::AcqRel},
+    },
+    task::{Wake, Waker},
+};
+
+/// A connection without streams keeps no more slots than these.
+const KEPT: usize = 128;
+
+pub(crate) struct Streams<T> {
+    slots: Vec<Slot<T>>,
+    free: Vec<usize>,
+    by_id: BTreeMap<u32, usize>,
+    woken: Arc<Mutex<Woken>>,
+    /// Slots that wait for the connection to take more, each once.
+    blocked: VecDeque<usize>,
+}
+
+struct Slot<T> {
+    stream: Option<T>,
+    bell: Arc<Bell>,
+    waker: Waker,
+    is_blocked: bool,
+}
+
+#[derive(Default)]
+struct Woken {
+    slots: VecDeque<usize>,
+    /// None during a turn.
+    connection: Option<Waker>,
+}
+
+struct Bell {
+    slot: usize,
+    /// The slot is among the woken.
+    rung: AtomicBool,
+    woken: Arc<Mutex<Woken>>,
+}
+
+fn lock(woken: &Mutex<Woken>) -> MutexGuard<'_, Woken> {
+    woken.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.rung.swap(true, AcqRel) {
+            return;
+        }
+        let mut woken = lock(&self.woken);
+        woken.slots.push_back(self.slot);
+        let connection = woken.connection.take();
+        drop(woken);
+        if let Some(connection) = connection {
+            connection.wake();
+        }
+    }
+}
+
+impl<T> Streams<T> {
+    pub(crate) fn new() -> Self {
+        let (slots, free, by_id, woken, blocked) = Default::default();
+        Self { slots, free, by_id, woken, blocked }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// It is made with its waker, and is woken.
+    pub(crate) fn insert(&mut self, id: u32, make: impl FnOnce(&Waker) -> T) {
+        let slot = self.free.pop().unwrap_or(self.slots.len());
+        if slot == self.slots.len() {
+            let bell = Arc::new(Bell { slot, rung: AtomicBool::new(false), woken: Arc::clone(&self.woken) });
+            self.slots.push(Slot { stream: None, waker: Arc::clone(&bell).into(), bell, is_blocked: false });
+        }
+        self.by_id.insert(id, slot);
+        let slot = &mut self.slots[slot];
+        slot.stream = Some(make(&slot.waker));
+        slot.waker.wake_by_ref();
+    }
+
+    pub(crate) fn remove(&mut self, id: u32) -> Option<T> {
+        let slot = self.by_id.remove(&id)?;
+        self.free.push(slot);
+        let stream = self.slots[slot].stream.take();
+        if self.by_id.is_empty() && self.slots.len() > KEPT {
+            *self = Self::new();
+        }
+        stream
+    }
+
+    pub(crate) fn get(&mut self, id: u32) -> Option<(&mut T, &Waker)> {
+        self.at(*self.by_id.get(&id)?)
+    }
+
+    pub(crate) fn at(&mut self, slot: usize) -> Option<(&mut T, &Waker)> {
+        self.slots[slot].open()
+    }
+
+    pub(crate) fn all(&mut self) -> impl Iterator<Item = (&mut T, &Waker)> {
+        self.slots.iter_mut().filter_map(Slot::open)
+    }
+
+    pub(crate) fn newest(&self) -> Option<&T> {
+        self.slots[*self.by_id.last_key_value()?.1].stream.as_ref()
+    }
+
+    pub(crate) fn block(&mut self, slot: usize) {
+        if !std::mem::replace(&mut self.slots[slot].is_blocked, true) {
+            self.blocked.push_back(slot);
+        }
+    }
+
+    /// The slot to poll next. `room`: the connection takes more.
+    pub(crate) fn next(&mut self, room: bool) -> Option<usize> {
+        if room && let Some(slot) = self.blocked.pop_front() {
+            self.slots[slot].is_blocked = false;
+            return Some(slot);
+        }
+        let slot = lock(&self.woken).slots.pop_front()?;
+        // An exchange, so that the poll sees what was done by those who found it rung already.
+        self.slots[slot].bell.rung.swap(false, AcqRel);
+        Some(slot)
+    }
+
+    /// A turn begins: the connection need not be woken.
+    pub(crate) fn attend(&self) {
+        lock(&self.woken).connection = None;
+    }
+
+    /// It ends: the connection is woken as soon as there is a next one.
+    pub(crate) fn rest(&self, connection: &Waker, room: bool) {
+        let mut woken = lock(&self.woken);
+        if woken.slots.is_empty() && (!room || self.blocked.is_empty()) {
+            woken.connection = Some(connection.clone());
+        } else {
+            connection.wake_by_ref();
+        }
+    }
+}
+
+impl<T> Slot<T> {
+    fn open(&mut self) -> Option<(&mut T, &Waker)> {
+        Some((self.stream.as_mut()?, &self.waker))
+    }
+}

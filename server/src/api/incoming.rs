@@ -1,0 +1,36 @@
+//! The body of a request, whoever speaks HTTP on its connection.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use conclave_http2::Cancelled;
+use http_body::{Body, Frame};
+
+/// It fails if the call is reset, or its connection ends, before all of it has come.
+pub enum Incoming {
+    Own(conclave_http2::Incoming),
+    /// HTTP/1, and HTTP/2 under `--http2=hyper`.
+    Hyper(hyper::body::Incoming),
+}
+
+impl Body for Incoming {
+    type Data = Bytes;
+    type Error = Cancelled;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cancelled>>> {
+        match &mut *self {
+            Self::Own(body) => Pin::new(body).poll_frame(cx),
+            Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(|_| Cancelled),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Own(body) => body.is_end_stream(),
+            Self::Hyper(body) => body.is_end_stream(),
+        }
+    }
+}
