@@ -135,7 +135,7 @@ impl Batch {
 
 impl Read for Batch {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        self.known(key).unwrap_or_else(|| self.base.borrow_owner().get(key))
+        self.known(key).unwrap_or_else(|| self.base.borrow_owner().stored(key))
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {

@@ -140,6 +140,8 @@ impl Replacement {
 pub struct View {
     seen: Arc<Seen>,
     recent: Arc<Recent>,
+    /// It has at least so many of the batches that `recent` has counted.
+    batches: u64,
 }
 
 enum Seen {
@@ -217,20 +219,20 @@ impl Engine {
     /// The store as it is now.
     #[must_use]
     pub fn view(&self) -> View {
+        let batches = self.recent.written();
         let seen = match &self.store {
             Store::Rocks(stores) => Seen::Rocks(stores.current().view()),
             Store::Memory(memory) => Seen::Memory(memory.view()),
         };
-        View { seen: Arc::new(seen), recent: Arc::clone(&self.recent) }
+        View { seen: Arc::new(seen), recent: Arc::clone(&self.recent), batches }
     }
 
     /// Writes all of the batch or, after a crash, none of it. Not durable before a flush covers it.
     pub fn write(&self, batch: Batch) {
-        self.recent.note(&batch);
-        match &self.store {
+        self.recent.note(batch, |batch| match &self.store {
             Store::Rocks(stores) => stores.current().write(batch),
             Store::Memory(memory) => memory.write(batch),
-        }
+        });
     }
 
     /// Begins what is to take the place of all that there is; only the last one that was begun may be used.
@@ -360,9 +362,16 @@ impl From<MemoryEngine> for Engine {
 }
 
 impl View {
-    /// What the newest view says, if this is that one: a value that was written lately need not be looked for.
+    /// A value that was written lately need not be looked for.
     fn written_last(&self, key: &Key<'_>) -> Option<Bytes> {
-        if let Key::Cur(user) = key { self.recent.get(user) } else { None }
+        if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None }
+    }
+
+    fn stored(&self, key: &Key<'_>) -> Option<Bytes> {
+        match &*self.seen {
+            Seen::Rocks(view) => view.get(key.family(), &key.bytes()),
+            Seen::Memory(view) => view.get(key.family(), &key.bytes()),
+        }
     }
 
     fn get_each(&self, keys: &[&Key<'_>]) -> Vec<Option<Bytes>> {
@@ -371,7 +380,7 @@ impl View {
                 let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
                 view.get_each(first.family(), encoded.iter().map(AsRef::as_ref))
             }
-            _ => keys.iter().map(|key| self.get(key)).collect(),
+            _ => keys.iter().map(|key| self.stored(key)).collect(),
         }
     }
 
@@ -400,10 +409,7 @@ impl View {
 
 impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        match &*self.seen {
-            Seen::Rocks(view) => view.get(key.family(), &key.bytes()),
-            Seen::Memory(view) => view.get(key.family(), &key.bytes()),
-        }
+        self.written_last(key).or_else(|| self.stored(key))
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {

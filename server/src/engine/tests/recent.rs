@@ -1,4 +1,4 @@
-//! What the writer remembers of its last values is what the store says.
+//! What is remembered of the last values is what the store says.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,14 @@ fn entry(rng: &mut ChaCha8Rng) -> (String, Option<Bytes>) {
 }
 
 #[test]
-fn the_writer_reads_what_it_wrote() {
+fn the_writer_reads_what_it_wrote_and_a_view_what_was_there() {
     let mut rng = ChaCha8Rng::seed_from_u64(21);
     let engine = Engine::memory();
-    let mut model = BTreeMap::new();
+    let (mut model, mut earlier) = (BTreeMap::new(), (engine.view(), BTreeMap::new()));
     for round in 0..600 {
+        if round % 7 == 0 {
+            earlier = (engine.view(), model.clone());
+        }
         if round % 100 == 99 {
             model.clear();
             engine.replace(engine.replacement());
@@ -46,6 +49,8 @@ fn the_writer_reads_what_it_wrote() {
                 model.get(&key).cloned().flatten(),
                 "{key} in round {round}"
             );
+            let then = earlier.1.get(&key).cloned().flatten();
+            assert_eq!(earlier.0.get(&Key::Cur(key.as_bytes())), then, "{key} before round {round}");
         }
     }
 }
@@ -63,9 +68,9 @@ fn what_is_remembered_is_bounded_and_what_was_written_last_is_there() {
             Some(value) => batch.put(&Key::Cur(key.as_bytes()), value.clone()),
             None => batch.delete(&Key::Cur(key.as_bytes())),
         }
-        recent.note(&batch);
+        recent.note(batch, drop);
         assert!(recent.bytes() <= BOUND, "{} bytes", recent.bytes());
-        let found = recent.get(key.as_bytes());
+        let found = recent.get(key.as_bytes(), recent.written());
         assert!(found.is_none() || found == value, "{key}");
         remembered += usize::from(found.is_some());
     }
