@@ -90,6 +90,10 @@ impl RealIo {
 /// The log holds everything that clients wrote, so only the member's own user may read it.
 const FILE_MODE: u32 = 0o600;
 
+/// The kernel caches a file in pages as large as the writes that made it, and each later write and sync looks at all blocks of the
+/// page that it touches. With the zeros of a segment in pages of a megabyte that was a fifth of the log's CPU.
+const PIECE: usize = 64 << 10;
+
 impl LogIo for RealIo {
     type File = File;
 
@@ -140,7 +144,10 @@ impl LogIo for RealIo {
     }
 
     fn write_at(&self, file: &File, offset: u64, buf: &[u8]) -> io::Result<()> {
-        file.write_all_at(buf, offset)
+        (offset..)
+            .step_by(PIECE)
+            .zip(buf.chunks(PIECE))
+            .try_for_each(|(offset, piece)| file.write_all_at(piece, offset))
     }
 
     /// Calls the kernel once: the standard library's own call would try again when interrupted.
