@@ -110,6 +110,8 @@ pub(super) struct Core<Io: LogIo> {
     raw: RawNode<Storage<Io>>,
     rng: ChaCha8Rng,
     drawn_for: (u64, StateRole),
+    /// Its leader is gone, and it has not stood for election since.
+    hurried: bool,
     feed: Feed,
 }
 
@@ -151,6 +153,7 @@ impl<Io: LogIo> Core<Io> {
             rng: ChaCha8Rng::seed_from_u64(config.seed),
             // No such pair exists, so that the first look draws.
             drawn_for: (u64::MAX, StateRole::Leader),
+            hurried: false,
             feed: Feed::new(config.feed.piece_entries),
         };
         core.draw();
@@ -162,9 +165,17 @@ impl<Io: LogIo> Core<Io> {
         let now = (self.raw.raft.term, self.raw.raft.state);
         if now != self.drawn_for {
             self.drawn_for = now;
-            let least = self.raw.raft.election_timeout();
-            let ticks = self.rng.random_range(least..2 * least);
-            self.raw.raft.set_randomized_election_timeout(ticks);
+            let raft = &mut self.raw.raft;
+            let least = raft.election_timeout();
+            let mut rest = self.rng.random_range(0..least);
+            // If the first election behind a leader that is gone is split, the second one does not wait for a whole timeout either.
+            if raft.state != StateRole::PreCandidate
+                && std::mem::take(&mut self.hurried)
+                && raft.state == StateRole::Candidate
+            {
+                (raft.election_elapsed, rest) = (least, least / 5 + rest / 4 + 1);
+            }
+            raft.set_randomized_election_timeout(stands_at(least, rest, least));
         }
     }
 
@@ -182,6 +193,7 @@ impl<Io: LogIo> Core<Io> {
         if raft.state != StateRole::Follower || !raft.pre_vote {
             return;
         }
+        self.hurried = true;
         let least = raft.election_timeout();
         raft.election_elapsed = raft.election_elapsed.max(least);
         // All followers come here at nearly the same time, and two that stand at once get half of the votes each: the

@@ -102,3 +102,21 @@ fn versions_are_decided_by_what_each_member_said() {
     assert_eq!(decided(1, Some(ETCD.minor()), 1), Some(Kind::Downgrade(Downgrade::default())));
     assert_eq!(decided(1, Some(ETCD.minor()), 0), None, "nobody looks whether it is done");
 }
+
+#[test]
+fn a_split_vote_behind_a_leader_that_is_gone_costs_no_whole_timeout() {
+    let mut split = 0;
+    for seed in 0..100 {
+        let mut group = Group::new(3, seed);
+        (1..=3).for_each(|id| drop(group.start(id)));
+        group.tick(1, 199);
+        group.settle();
+        group.stop(1);
+        [2, 3].into_iter().for_each(|id| drop(group.drive(id, vec![Input::Missed(MemberId(1))])));
+        group.wait(900);
+        let standing = group.running(2).driver.standing();
+        assert!(standing.leader.is_some_and(|leader| leader != MemberId(1)), "seed {seed}: {standing:?}");
+        split += usize::from(standing.term.0 > 2);
+    }
+    assert!(split > 0, "no vote was split");
+}
