@@ -10,7 +10,7 @@
 //! 6. the answers go out, one hand-over and one wake for each runtime. Whatever was answered can be read by anybody.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -24,12 +24,12 @@ use super::{
     log::{EntryKind, LogEntry, LogIo},
     mailbox::{Outcome, Ticket},
     pace::Pace,
-    queue::{Queue, Taken},
+    queue::{Queue, Step, Taken},
     raft_thread::Event,
     shared::{Shared, Sorted},
     staging::Staging,
     stats::Stats,
-    thread::{behind, broken, stop_process},
+    thread::{behind, broken, in_place_of, lock, stop_process},
 };
 use crate::{
     lease,
@@ -46,6 +46,10 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
 /// ten seconds otherwise.
 const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
+/// From then on it rests so many times as long as it works, for others may write to the same disk; unless they have written no more
+/// than these since the archive was made.
+const INSTALL_REST: f32 = 3.0;
+const FEW_ENTRIES: u64 = 100;
 
 #[derive(Debug)]
 pub(super) enum ApplyItem {
@@ -71,6 +75,13 @@ pub(super) struct ApplyThread<Io: LogIo> {
     sorted: Sorted,
 }
 
+impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
+    fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
+        in_place_of("apply", || lock(self).step(items));
+        false
+    }
+}
+
 impl<Io: LogIo> ApplyThread<Io> {
     pub(super) fn new(
         state: State,
@@ -90,47 +101,52 @@ impl<Io: LogIo> ApplyThread<Io> {
 
     /// Runs until the queue is closed and empty. The queue is bounded by what raft may have uncommitted, and at a start
     /// by the log above the flushed applied index.
-    pub(super) fn run(mut self) -> State {
+    pub(super) fn run(self) {
+        let (queue, apply) = (Arc::clone(&self.items), Arc::new(Mutex::new(self)));
+        queue.allow(&apply);
         let mut items = Vec::new();
+        while queue.take(&mut items, None) != Taken::Closed {
+            lock(&apply).step(&mut items);
+        }
+    }
+
+    fn step(&mut self, items: &mut Vec<ApplyItem>) {
         let mut batch = Batch::default();
-        while self.items.take(&mut items, None) != Taken::Closed {
-            for item in items.drain(..) {
-                match item {
-                    ApplyItem::Entries(entries) => {
-                        for entry in entries {
-                            let (bytes, entry) = (entry.data.len(), decode(entry));
-                            if is_chore(&entry) {
-                                // Who waits for what is in front of it need not wait for this too.
-                                self.apply(&mut batch);
-                            }
-                            batch.add(entry, bytes);
-                            if batch.is_full() {
-                                self.apply(&mut batch);
-                            }
+        for item in items.drain(..) {
+            match item {
+                ApplyItem::Entries(entries) => {
+                    for entry in entries {
+                        let (bytes, entry) = (entry.data.len(), decode(entry));
+                        if is_chore(&entry) {
+                            // Who waits for what is in front of it need not wait for this too.
+                            self.apply(&mut batch);
                         }
-                    }
-                    ApplyItem::Promoted(term) => {
-                        self.apply(&mut batch);
-                        self.shared.keeper.promote(term, &self.state.read_view(), self.shared.now_ms());
-                    }
-                    ApplyItem::Demoted => {
-                        self.apply(&mut batch);
-                        self.shared.keeper.demote();
-                    }
-                    ApplyItem::Install(archive) => {
-                        self.apply(&mut batch);
-                        self.install(&archive);
-                    }
-                    ApplyItem::Discard(archive) => {
-                        if let Err(failed) = lock(&self.staging).discard(&archive) {
-                            stop_process(failed);
+                        batch.add(entry, bytes);
+                        if batch.is_full() {
+                            self.apply(&mut batch);
                         }
                     }
                 }
+                ApplyItem::Promoted(term) => {
+                    self.apply(&mut batch);
+                    self.shared.keeper.promote(term, &self.state.read_view(), self.shared.now_ms());
+                }
+                ApplyItem::Demoted => {
+                    self.apply(&mut batch);
+                    self.shared.keeper.demote();
+                }
+                ApplyItem::Install(archive) => {
+                    self.apply(&mut batch);
+                    self.install(&archive);
+                }
+                ApplyItem::Discard(archive) => {
+                    if let Err(failed) = lock(&self.staging).discard(&archive) {
+                        stop_process(failed);
+                    }
+                }
             }
-            self.apply(&mut batch);
         }
-        self.state
+        self.apply(&mut batch);
     }
 
     fn apply(&mut self, batch: &mut Batch) {
@@ -166,7 +182,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let began = Instant::now();
         let before = self.state.read_view().position;
         let mut install = Install::new(&mut lock(&self.staging), archive);
-        let (staging, state) = (&self.staging, &mut self.state);
+        let (staging, state, shared) = (&self.staging, &mut self.state, &self.shared);
         // Whoever receives takes the lock too, so it is not held for more than a step.
         let mut step = || install.step(&mut lock(staging), state).unwrap_or_else(|failed| stop_process(failed));
         let mut is_done = step();
@@ -175,10 +191,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         if !is_done {
             behind("install", || {
-                // Others write to the same disk.
-                let mut pace = Pace::new(1.0);
+                let mut pace = Pace::new(INSTALL_REST);
                 while !step() {
-                    pace.rest(false);
+                    pace.rest(shared.committed() < archive.index.0 + FEW_ENTRIES);
                 }
             });
         }
@@ -245,7 +260,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             shared.stats.leases.store(count, Relaxed);
             let noted = leases.iter().any(|effect| matches!(effect, LeaseEffect::Noted { .. }));
             if shared.keeper.follow(leases.into_iter(), now_ms) {
-                shared.events.push(Event::MoreRanOut);
+                shared.events.attend(|| shared.events.push(Event::MoreRanOut));
             }
             if noted {
                 shared.tell(shared.desk.settled(&shared.keeper, now_ms));
@@ -255,10 +270,6 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
     drive::Rescue,
     log::{LogIo, RealIo},
     message::{Message, MessageKind},
-    pace::Pace,
+    pace::{Pace, Writes},
     pipe::{Giving, Taking},
     queue::Queue,
     raft_thread::Event,
@@ -98,10 +98,10 @@ pub struct Outgoing {
     number: u64,
 }
 
-/// While clients write, the disks are theirs for a third of the time; the processors always are, for who sends and who receives
-/// give way (`thread::spawn_behind`). Of 0, 0.5 and 1 this one had a newcomer with 1 GiB to copy vote within a minute, at the
-/// p99 of writes of 1.
-const REST: f32 = 0.5;
+/// While clients write, the disks are theirs for seven tenths of the time; the processors always are, for who sends and who receives
+/// give way (`thread::spawn_behind`). With this a newcomer that has 1 GiB to copy votes within the minute that it may take
+/// (`make changes`).
+const REST: f32 = 2.5;
 
 /// What an answer of the follower means for the archive that is on its way to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -354,12 +354,11 @@ impl<I: LogIo> ArchiveDoor<I> {
         if !pipe.send(outgoing.begin()) {
             return !archives.is_open(outgoing);
         }
-        let (mut pace, mut applied) = (Pace::new(REST), self.shared.applied());
+        let (mut pace, mut writes) = (Pace::new(REST), Writes::behind(self.shared.applied()));
         while let Some(answer) = pipe.receive(PATIENCE) {
             // At an end that is slow the answer was waited for, here the chunks were made: both are the archive's time.
             // Where nobody writes nobody is disturbed.
-            let before = std::mem::replace(&mut applied, self.shared.applied());
-            pace.rest(applied == before || archives.is_pressed());
+            pace.rest(writes.have_ceased(self.shared.applied(), Instant::now()) || archives.is_pressed());
             match archives.hear(outgoing, answer, self.shared.now_ms()) {
                 Heard::GoesOn => {}
                 Heard::Closed => return true,

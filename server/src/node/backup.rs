@@ -3,18 +3,23 @@
 use std::{
     io::{self, BufWriter, Write},
     sync::Arc,
+    time::Instant,
 };
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{pace::Pace, shared::Shared, thread::spawn_behind};
+use super::{
+    pace::{Pace, Writes},
+    shared::Shared,
+    thread::spawn_behind,
+};
 use crate::{
     engine::View,
     etcd_file::Export,
     snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Saving},
     state::Point,
-    types::{LogIndex, Revision},
+    types::Revision,
 };
 
 /// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody.
@@ -41,7 +46,7 @@ impl Backup {
         let (view, point, pin) = shared.archives.backup(&shared.published)?;
         let (to, pieces) = mpsc::channel(1);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let outlet = Outlet { to, left: estimate, pace: Pace::new(REST), applied: point.index, shared };
+        let outlet = Outlet { to, left: estimate, pace: Pace::new(REST), writes: Writes::behind(point.index), shared };
         let work = move || {
             let _pin = pin;
             match format {
@@ -58,8 +63,7 @@ struct Outlet {
     to: mpsc::Sender<(Bytes, u64)>,
     left: u64,
     pace: Pace,
-    /// At the last rest; it tells whether anybody writes.
-    applied: LogIndex,
+    writes: Writes,
     shared: Arc<Shared>,
 }
 
@@ -84,8 +88,7 @@ impl Outlet {
     fn send(&mut self, piece: Bytes) -> io::Result<()> {
         self.left = self.left.saturating_sub(piece.len() as u64);
         self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        let before = std::mem::replace(&mut self.applied, self.shared.applied());
-        self.pace.rest(before == self.applied);
+        self.pace.rest(self.writes.have_ceased(self.shared.applied(), Instant::now()));
         Ok(())
     }
 }

@@ -23,7 +23,7 @@
 use std::{
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{
             AtomicBool, AtomicUsize,
             Ordering::{Acquire, Relaxed},
@@ -44,7 +44,7 @@ use super::{
     refusal::StartError,
     staging::Staging,
     start::{self, Found, NodeConfig, Prepared},
-    thread::{spawn_behind, stop_process},
+    thread::{lock, spawn_behind, stop_process},
     transport::Transport,
 };
 use crate::{
@@ -96,7 +96,7 @@ impl Recovery {
         let names = |members: &[MemberId]| {
             members.iter().map(|member| format!("{:x}", member.0)).collect::<Vec<_>>().join(", ")
         };
-        let phase = self.phase.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let phase = lock(&self.phase).clone();
         let now = match phase {
             Phase::Asks(Progress::Alone) => "no other member answers".to_owned(),
             Phase::Asks(Progress::NoLeader { recovering, answered, of }) if recovering.is_empty() => {
@@ -121,7 +121,7 @@ impl Recovery {
 
     /// True if it is news.
     fn set(&self, phase: Phase) -> bool {
-        let mut now = self.phase.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = lock(&self.phase);
         let news = *now != phase;
         *now = phase;
         news
@@ -286,10 +286,6 @@ pub fn recovered(members: &[Member], me: MemberId, whole: &log::Recovered) -> Ve
     let others = members.iter().map(|member| member.id).filter(|id| *id != me);
     let term = whole.hard_state.term.max(crate::types::Term(1));
     others.map(|to| Message { index: whole.last, ..Message::new(MessageKind::Recovered, me, to, term) }).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The wait for the others.

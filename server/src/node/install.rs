@@ -11,8 +11,8 @@ use crate::{
     state::State,
 };
 
-/// Bytes of one step, for which whoever receives may have to wait.
-const PIECE_BYTES: u64 = 2 << 20;
+/// Bytes of one step, for which whoever receives, or wants the processor, may have to wait.
+const PIECE_BYTES: u64 = 256 << 10;
 
 /// Why the state could not be made. It is the one of before.
 #[derive(Debug, thiserror::Error)]

@@ -13,10 +13,12 @@ use std::{
 };
 
 use super::{
+    apply_thread::ApplyItem,
     drive::Persist,
     log::{LogFailed, LogIo, LogStore, Persisted},
     queue::{Queue, Taken},
     raft_thread::Event,
+    shared::Shared,
     stats::Stats,
     thread::stop_process,
     transport::Transport,
@@ -44,8 +46,9 @@ pub(super) struct LogThread<Io: LogIo> {
     pub(super) store: LogStore<Io>,
     pub(super) batches: Arc<Queue<Persist>>,
     pub(super) raft: Arc<Queue<Event>>,
+    pub(super) apply: Arc<Queue<ApplyItem>>,
     pub(super) transport: Transport,
-    pub(super) stats: Arc<Stats>,
+    pub(super) shared: Arc<Shared>,
     pub(super) cut_below: Arc<CutBelow>,
 }
 
@@ -85,16 +88,26 @@ impl<Io: LogIo> LogThread<Io> {
         let bytes: usize = all.batch.entries.iter().map(|entry| entry.data.len()).sum();
         let began = Instant::now();
         let persisted: Persisted = self.store.persist(&all.batch)?;
-        self.stats.log_syncs.record(began.elapsed());
-        Stats::add(&self.stats.log_entries, all.batch.entries.len() as u64);
-        Stats::add(&self.stats.log_bytes, bytes as u64);
+        self.shared.stats.log_syncs.record(began.elapsed());
+        Stats::add(&self.shared.stats.log_entries, all.batch.entries.len() as u64);
+        Stats::add(&self.shared.stats.log_bytes, bytes as u64);
         self.transport.set_last(persisted.last_index());
         let released = all.held.release(&persisted);
         // In front of what is let go: an answer to it must not come back to a raft that does not know yet that its log
         // is on disk, for a candidate that wins then is more than raft-rs can bear. Refused only when the raft thread is
         // gone, and then nobody asks.
-        self.raft.push(Event::Persisted(persisted));
-        self.transport.send(released);
+        let report = || {
+            self.raft.attend(|| {
+                self.raft.push(Event::Persisted(persisted));
+                self.transport.send(released);
+            });
+        };
+        // Applying may take long. Where no other member waits for this log, and no client either, that holds up nobody.
+        if self.shared.is_sole() && self.batches.is_empty() {
+            self.apply.attend(report)
+        } else {
+            report()
+        }
         self.store.prepare()
     }
 }

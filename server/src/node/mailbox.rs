@@ -479,18 +479,14 @@ impl Carrier {
         let reads = std::mem::take(&mut desk.reads);
         let asks = std::mem::take(&mut desk.asks);
         drop(desk);
-        let mut open = true;
-        if !proposals.is_empty() {
-            open &= self.raft.push(Event::Propose(proposals));
-        }
-        if !reads.is_empty() {
-            open &= self.raft.push(Event::Read(reads));
-        }
-        if !asks.is_empty() {
-            open &= self.raft.push(Event::AskLeases(asks));
-        }
         self.wakers.drain(..).for_each(Waker::wake);
-        open
+        let events = [
+            (!proposals.is_empty()).then_some(Event::Propose(proposals)),
+            (!reads.is_empty()).then_some(Event::Read(reads)),
+            (!asks.is_empty()).then_some(Event::AskLeases(asks)),
+        ];
+        events.iter().all(Option::is_none)
+            || self.raft.attend(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) struct Running {
     limits: Limits,
     raft: JoinHandle<()>,
     log: JoinHandle<()>,
-    apply: JoinHandle<State>,
+    apply: JoinHandle<()>,
     watch: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     space: JoinHandle<()>,
@@ -168,8 +168,9 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
         store: parts.log,
         batches,
         raft: Arc::clone(&events),
+        apply: Arc::clone(&applies),
         transport: transport.clone(),
-        stats: Arc::clone(&shared.stats),
+        shared: Arc::clone(&shared),
         cut_below: Arc::clone(&cut_below),
     };
     let apply =
@@ -261,7 +262,7 @@ impl Running {
         self.carrier.close();
         self.feeder.close();
         self.applies.close();
-        let state = join(self.apply);
+        join(self.apply);
         self.shared.inbox.stop();
         join(self.watch);
         self.shared.reclaim.stop();
@@ -272,7 +273,6 @@ impl Running {
         self.shared.fail_all(Error::Stopped);
         // A next start finds nothing to apply again.
         self.engine.flush();
-        drop(state);
     }
 }
 

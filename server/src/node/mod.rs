@@ -18,6 +18,9 @@
 //! | archives-in, archives-out | nothing; a thread more for each transfer | pipes, the staged file |
 //! | each runtime's carrier task | nothing | nothing |
 //!
+//! To wake a thread is dear, so one that sleeps may be stood in for (`queue`): the raft thread by who brings it work, and a sole
+//! voter's apply thread by the log thread. A lone put then passes two threads, not four.
+//!
 //! # Invariants
 //! - *All calls to raft are in [`Driver::drive`]*, which knows no thread, clock or disk, and draws election timeouts from
 //!   a seed: the raft thread and the simulator run the same code (`a_seed_decides_a_run`; a test of the house finds

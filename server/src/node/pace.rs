@@ -10,8 +10,34 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::types::LogIndex;
+
 /// A piece that took longer was waited for, by nobody's work: a follower that was away, or nothing to be sent.
 const LONGEST_REST: Duration = Duration::from_millis(250);
+
+/// Clients have ceased to write when nothing was applied for so long. A piece takes less time than a batch does, so that nothing was
+/// applied since the piece before says nothing.
+const QUIET: Duration = Duration::from_millis(100);
+
+/// Whether clients write.
+#[derive(Debug)]
+pub(super) struct Writes {
+    applied: LogIndex,
+    moved: Option<Instant>,
+}
+
+impl Writes {
+    pub(super) fn behind(applied: LogIndex) -> Self {
+        Self { applied, moved: None }
+    }
+
+    pub(super) fn have_ceased(&mut self, applied: LogIndex, now: Instant) -> bool {
+        if std::mem::replace(&mut self.applied, applied) != applied {
+            self.moved = Some(now);
+        }
+        self.moved.is_none_or(|moved| now >= moved + QUIET)
+    }
+}
 
 /// See the top of this file.
 #[derive(Debug)]
@@ -50,6 +76,15 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_moment_between_two_batches_is_no_quiet() {
+        let (mut writes, began) = (Writes::behind(LogIndex(7)), Instant::now());
+        let looks = [(7, 0), (8, 1), (8, 2), (8, 100), (8, 101), (9, 102)];
+        let ceased =
+            looks.map(|(applied, ms)| writes.have_ceased(LogIndex(applied), began + Duration::from_millis(ms)));
+        assert_eq!(ceased, [true, false, false, false, true, false]);
+    }
 
     #[test]
     fn a_rest_is_a_multiple_of_the_work() {

@@ -3,15 +3,28 @@
 //! A push wakes the thread only if it sleeps, so under load a hand-over costs one uncontended lock. The queue itself has
 //! no bound: each use of it says what bounds it (proposals and reads are bounded by the mailboxes' slots, batches and
 //! committed entries by what raft may have uncommitted, messages by [`Queue::offer`]).
+//!
+//! To wake a thread costs more than a step of raft, in time as in CPU. So a thread that sleeps may be *stood in for*: who
+//! hands something over does the step himself ([`Queue::attend`]). One at a time has the turn, and items are taken in
+//! their order whoever takes them (`tests::schedules`). Under load the thread is awake, and is a stage of a pipeline.
 
-use std::{sync::PoisonError, time::Duration};
+use std::{
+    sync::{Arc, OnceLock, PoisonError, Weak},
+    time::Duration,
+};
 
 use crate::handover::{Condvar, Mutex, MutexGuard};
+
+/// Steps of who stands in: for what he brought, and for what that led to. The rest is the thread's.
+const STEPS: usize = 2;
 
 #[derive(Debug)]
 struct Inner<T> {
     items: Vec<T>,
+    /// The thread waits, and nobody has had a reason to wake it.
     sleeping: bool,
+    /// Somebody stands in for it. It is woken when that is over, if need be.
+    lent: bool,
     closed: bool,
 }
 
@@ -19,13 +32,20 @@ struct Inner<T> {
 pub(super) struct Queue<T> {
     inner: Mutex<Inner<T>>,
     arrived: Condvar,
+    step: OnceLock<Weak<dyn Step<T>>>,
+}
+
+/// What the thread of a queue does with what it took, for who stands in.
+pub(super) trait Step<T>: Send + Sync {
+    /// Leaves `items` empty. True: the thread has more to do than it knew when it went to sleep.
+    fn step(&self, items: &mut Vec<T>) -> bool;
 }
 
 /// What [`Queue::take`] found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     Some,
-    /// Nothing came in time.
+    /// Nothing came in time, or who stood in wants the thread to look.
     Nothing,
     /// Closed and empty: nothing will come any more.
     Closed,
@@ -33,7 +53,50 @@ pub(super) enum Taken {
 
 impl<T> Queue<T> {
     pub(super) fn new() -> Self {
-        Self { inner: Mutex::new(Inner { items: Vec::new(), sleeping: false, closed: false }), arrived: Condvar::new() }
+        let inner = Inner { items: Vec::new(), sleeping: false, lent: false, closed: false };
+        Self { inner: Mutex::new(inner), arrived: Condvar::new(), step: OnceLock::new() }
+    }
+
+    /// From now on its thread may be stood in for. Once that is told [`Taken::Closed`], nobody else holds `step`.
+    pub(super) fn allow(&self, step: &Arc<impl Step<T> + 'static>) {
+        let step: Weak<_> = Arc::downgrade(step);
+        assert!(self.step.set(step).is_ok(), "a queue has one thread");
+    }
+
+    /// Runs `hand_over`. If the thread sleeps, what is pushed meanwhile does not wake it, and is then dealt with here.
+    pub(super) fn attend<R>(&self, hand_over: impl FnOnce() -> R) -> R {
+        let Some(step) = self.borrow_turn() else { return hand_over() };
+        let outcome = hand_over();
+        let (mut inner, mut more) = (self.lock(), false);
+        for _ in 0..STEPS {
+            if inner.items.is_empty() {
+                break;
+            }
+            let mut items = std::mem::take(&mut inner.items);
+            drop(inner);
+            more = step.step(&mut items);
+            inner = self.lock();
+        }
+        drop(step);
+        inner.lent = false;
+        inner.sleeping &= !more && inner.items.is_empty();
+        let wake = !inner.sleeping;
+        drop(inner);
+        if wake {
+            self.arrived.notify_one();
+        }
+        outcome
+    }
+
+    fn borrow_turn(&self) -> Option<Arc<dyn Step<T>>> {
+        let mut inner = self.lock();
+        let step = self.step.get().filter(|_| inner.sleeping && !inner.lent)?.upgrade()?;
+        inner.lent = true;
+        Some(step)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().items.is_empty()
     }
 
     /// A thread that panics with the lock held takes the process down, so a poisoned lock is never used for long.
@@ -48,17 +111,7 @@ impl<T> Queue<T> {
 
     /// As [`Queue::push`], and refuses when `bound` items wait.
     pub(super) fn offer(&self, item: T, bound: usize) -> bool {
-        let mut inner = self.lock();
-        if inner.closed || inner.items.len() >= bound {
-            return false;
-        }
-        inner.items.push(item);
-        let wake = std::mem::take(&mut inner.sleeping);
-        drop(inner);
-        if wake {
-            self.arrived.notify_one();
-        }
-        true
+        self.offer_all([item], bound) == 1
     }
 
     /// As [`Queue::offer`] for several at once, with one wake. Comes back with how many were taken.
@@ -70,7 +123,7 @@ impl<T> Queue<T> {
         let before = inner.items.len();
         inner.items.extend(items.into_iter().take(bound.saturating_sub(before)));
         let taken = inner.items.len() - before;
-        let wake = taken > 0 && std::mem::take(&mut inner.sleeping);
+        let wake = taken > 0 && !inner.lent && std::mem::take(&mut inner.sleeping);
         drop(inner);
         if wake {
             self.arrived.notify_one();
@@ -83,14 +136,15 @@ impl<T> Queue<T> {
         let mut inner = self.lock();
         if inner.items.is_empty() && !inner.closed && timeout != Some(Duration::ZERO) {
             inner.sleeping = true;
-            let empty = |inner: &mut Inner<T>| inner.items.is_empty() && !inner.closed;
+            let idle = |inner: &mut Inner<T>| inner.sleeping;
             inner = match timeout {
                 Some(timeout) => {
-                    self.arrived.wait_timeout_while(inner, timeout, empty).unwrap_or_else(PoisonError::into_inner).0
+                    self.arrived.wait_timeout_while(inner, timeout, idle).unwrap_or_else(PoisonError::into_inner).0
                 }
-                None => self.arrived.wait_while(inner, empty).unwrap_or_else(PoisonError::into_inner),
+                None => self.arrived.wait_while(inner, idle).unwrap_or_else(PoisonError::into_inner),
             };
             inner.sleeping = false;
+            inner = self.arrived.wait_while(inner, |inner| inner.lent).unwrap_or_else(PoisonError::into_inner);
         }
         if inner.items.is_empty() {
             return if inner.closed { Taken::Closed } else { Taken::Nothing };
@@ -105,7 +159,9 @@ impl<T> Queue<T> {
 
     /// What was pushed is still taken; nothing is accepted any more.
     pub(super) fn close(&self) {
-        self.lock().closed = true;
+        let mut inner = self.lock();
+        (inner.closed, inner.sleeping) = (true, false);
+        drop(inner);
         self.arrived.notify_all();
     }
 }

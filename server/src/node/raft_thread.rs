@@ -4,9 +4,11 @@
 //! their own, so a heartbeat waits for none of them. The queue holds at most one batch of proposals and one of reads for
 //! each turn of a runtime (their number is bounded by the mailboxes' slots), one report for each sync, and as many
 //! messages as [`MAX_MESSAGES`].
+//!
+//! While it sleeps, who brings proposals, messages or the report of a sync does the step in its place (`queue`).
 
 use std::{
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -22,9 +24,10 @@ use super::{
     log::{LogEntry, LogIo, Persisted},
     mailbox::{Outcome, Ticket},
     message::{LeaseAsk, Message, MessageKind},
-    queue::{Queue, Taken},
+    queue::{Queue, Step, Taken},
     shared::{Shared, Sorted},
     stats::Stats,
+    thread::{in_place_of, lock},
     transport::Transport,
 };
 use conclave_proto::conclave::raft::v1::command::Kind;
@@ -121,6 +124,8 @@ pub(super) struct RaftThread<Io: LogIo> {
 #[derive(Debug)]
 pub(super) struct Clock {
     next_tick: Instant,
+    /// When the thread looks again by itself.
+    wakes: Instant,
     next_look_ms: u64,
     next_sweep_ms: u64,
     next_refused_log_ms: u64,
@@ -137,6 +142,7 @@ impl Clock {
     pub(super) fn new(applied: LogIndex, heartbeat_ms: u64, election_ms: u64) -> Self {
         Self {
             next_tick: Instant::now() + Duration::from_millis(TICK_MS),
+            wakes: Instant::now(),
             next_look_ms: 0,
             next_sweep_ms: 0,
             next_refused_log_ms: 0,
@@ -165,41 +171,57 @@ impl Clock {
     }
 }
 
+impl<Io: LogIo> Step<Event> for Mutex<RaftThread<Io>> {
+    fn step(&self, events: &mut Vec<Event>) -> bool {
+        in_place_of("raft", || {
+            let mut raft = lock(self);
+            let again = raft.step(events, false);
+            again.is_some_and(|again| again < raft.clock.wakes)
+        })
+    }
+}
+
 impl<Io: LogIo> RaftThread<Io> {
     /// Runs until the queue is closed and empty.
-    pub(super) fn run(mut self) {
-        let mut events = Vec::new();
-        let mut more = true;
-        let mut again: Option<Instant> = None;
-        loop {
-            let due = again.map_or(self.clock.next_tick, |again| again.min(self.clock.next_tick));
-            let wait = if more { Duration::ZERO } else { due.saturating_duration_since(Instant::now()) };
-            if self.events.take(&mut events, Some(wait)) == Taken::Closed {
-                break;
-            }
-            let now_ms = self.shared.now_ms();
-            let mut inputs = Vec::with_capacity(events.len() + 3);
-            let more_ran_out = events.iter().any(|event| matches!(event, Event::MoreRanOut));
-            for event in events.drain(..) {
-                inputs.extend(self.input(now_ms, event));
-            }
-            if more_ran_out {
-                self.mind_leases(now_ms, &mut inputs);
-            }
-            self.periodic(now_ms, &mut inputs);
-            let applied = self.shared.applied();
-            if applied > self.clock.applied {
-                self.clock.applied = applied;
-                inputs.push(Input::Applied(applied));
-            }
-            let mut effects = self.driver.drive(now_ms, inputs);
-            more = effects.more;
-            // A millisecond more, for the clock of `drive` counts whole ones.
-            again = effects.again_ms.map(|ms| Instant::now() + Duration::from_millis(ms.saturating_sub(now_ms) + 1));
-            self.carry_out_archives(now_ms, &mut effects);
-            self.carry_out(now_ms, effects);
+    pub(super) fn run(self) {
+        let (queue, raft) = (Arc::clone(&self.events), Arc::new(Mutex::new(self)));
+        queue.allow(&raft);
+        let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
+        while queue.take(&mut events, Some(wait)) != Taken::Closed {
+            let mut raft = lock(&raft);
+            let again = raft.step(&mut events, true);
+            let clock = &mut raft.clock;
+            clock.wakes = again.map_or(clock.next_tick, |again| again.min(clock.next_tick));
+            wait = clock.wakes.saturating_duration_since(Instant::now());
         }
-        self.log.close();
+        lock(&raft).log.close();
+    }
+
+    /// Drives raft once. `periodic`: with what is due by the clock, which is left to this thread, for it may read the store.
+    /// Tells when it wants to be called again, though nothing comes.
+    fn step(&mut self, events: &mut Vec<Event>, periodic: bool) -> Option<Instant> {
+        let now_ms = self.shared.now_ms();
+        let mut inputs = Vec::with_capacity(events.len() + 3);
+        let more_ran_out = events.iter().any(|event| matches!(event, Event::MoreRanOut));
+        for event in events.drain(..) {
+            inputs.extend(self.input(now_ms, event));
+        }
+        if more_ran_out {
+            self.mind_leases(now_ms, &mut inputs);
+        }
+        if periodic {
+            self.periodic(now_ms, &mut inputs);
+        }
+        let applied = self.shared.applied();
+        if applied > self.clock.applied {
+            self.clock.applied = applied;
+            inputs.push(Input::Applied(applied));
+        }
+        let mut effects = self.driver.drive(now_ms, inputs);
+        let again_ms = if effects.more { Some(now_ms) } else { effects.again_ms };
+        self.carry_out_archives(now_ms, &mut effects);
+        self.carry_out(now_ms, effects);
+        again_ms.map(|ms| self.shared.instant(ms))
     }
 
     /// What raft is to know of it.

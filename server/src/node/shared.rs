@@ -178,6 +178,11 @@ impl Shared {
         u64::try_from(self.started.elapsed().as_millis()).expect("a member runs less than 584 million years")
     }
 
+    /// When [`Shared::now_ms`] comes to this.
+    pub(super) fn instant(&self, ms: u64) -> Instant {
+        self.started + std::time::Duration::from_millis(ms)
+    }
+
     pub(super) fn coarse_ms(&self) -> u64 {
         self.coarse_ms.load(Relaxed)
     }
@@ -256,7 +261,11 @@ impl Shared {
 
     /// etcd's test before it proposes.
     pub(super) fn apply_trails_by(&self) -> u64 {
-        self.committed.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
+        self.committed().saturating_sub(self.applied.load(Relaxed))
+    }
+
+    pub(super) fn committed(&self) -> u64 {
+        self.committed.load(Relaxed)
     }
 
     /// Whether a read may be answered from the published view without asking anyone. See `handle`.

@@ -2,6 +2,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Mutex, MutexGuard, PoisonError},
     thread::{Builder, JoinHandle, scope},
 };
 
@@ -36,10 +37,17 @@ pub fn spawn<R: Send + 'static>(
     name: &'static str,
     run: impl FnOnce() -> R + Send + 'static,
 ) -> std::io::Result<JoinHandle<R>> {
-    Builder::new().name(name.to_owned()).spawn(move || match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(result) => result,
-        Err(_) => stop_process(broken(format!("the thread {name} panicked"))),
-    })
+    Builder::new().name(name.to_owned()).spawn(move || in_place_of(name, run))
+}
+
+/// Does work of the thread of this name, wherever it is called: if it panics, the process stops.
+pub(super) fn in_place_of<R>(name: &'static str, run: impl FnOnce() -> R) -> R {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| stop_process(broken(format!("the thread {name} panicked"))))
+}
+
+/// Who panics with a lock held takes the process down, so one that is poisoned is never used for long.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// As [`spawn`], for work that gives way to what clients wait for.

@@ -356,7 +356,8 @@ impl Transport {
     pub fn deliver(&self, messages: Vec<Message>) {
         let all = messages.len();
         let taken = if self.0.running.load(Acquire) {
-            self.0.events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES)
+            let events = &self.0.events;
+            events.attend(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
         } else {
             0
         };

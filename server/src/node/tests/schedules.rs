@@ -1,6 +1,9 @@
 //! Handlers, their runtime's carrier and the member's thread, in any order.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use shuttle::{future, thread};
@@ -9,7 +12,7 @@ use crate::{
     node::{
         Answer,
         mailbox::{Carrier, InFlight, MAX_IN_FLIGHT, Mailbox, Outcome, Urgency},
-        queue::{Queue, Taken},
+        queue::{Queue, Step, Taken},
         raft_thread::Event,
     },
     state::Reply,
@@ -60,4 +63,63 @@ fn each_handler_is_answered() {
     };
     shuttle::check_random(run, ORDERS);
     shuttle::check_pct(run, ORDERS, 3);
+}
+
+/// What a queue's thread, or who stands in for it, was given.
+#[derive(Default)]
+struct Done(Mutex<Vec<u8>>);
+
+impl Step<u8> for Done {
+    fn step(&self, items: &mut Vec<u8>) -> bool {
+        let mut done = self.0.try_lock().expect("one at a time has the turn");
+        for item in items.drain(..) {
+            thread::yield_now();
+            done.push(item);
+        }
+        false
+    }
+}
+
+#[test]
+fn whoever_stands_in_all_is_done_once_and_in_order() {
+    static STOOD_IN: AtomicBool = AtomicBool::new(false);
+    let run = || {
+        let (queue, done) = (Arc::new(Queue::new()), Arc::new(Done::default()));
+        queue.allow(&done);
+        let pushers = [0, 10].map(|first| {
+            let queue = Arc::clone(&queue);
+            thread::spawn(move || {
+                queue.attend(|| queue.push(first));
+                queue.push(first + 1);
+                queue.attend(|| queue.push(first + 2));
+            })
+        });
+        let closer = thread::spawn({
+            let queue = Arc::clone(&queue);
+            move || {
+                pushers.into_iter().for_each(|pusher| pusher.join().expect("it does not panic"));
+                while !queue.is_empty() {
+                    // A wake that was lost leaves something here for ever.
+                    thread::yield_now();
+                }
+                queue.push(u8::MAX);
+            }
+        });
+        let (mut items, mut own) = (Vec::new(), 0);
+        while queue.take(&mut items, None) != Taken::Closed {
+            own += items.len();
+            done.step(&mut items);
+            if done.0.lock().expect("nobody panics").last() == Some(&u8::MAX) {
+                queue.close();
+            }
+        }
+        closer.join().expect("it does not panic");
+        let done =
+            Arc::into_inner(done).expect("nobody holds it behind the end").0.into_inner().expect("nobody panics");
+        let of = |first| done.iter().copied().filter(|item| (first..first + 10).contains(item)).collect::<Vec<_>>();
+        assert_eq!([of(0), of(10)], [[0, 1, 2], [10, 11, 12]]);
+        STOOD_IN.fetch_or(own < done.len(), Relaxed);
+    };
+    shuttle::check_random(run, ORDERS);
+    assert!(STOOD_IN.load(Relaxed), "nobody ever stood in");
 }
