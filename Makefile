@@ -2,7 +2,7 @@
 # install), honours CARGO_TARGET_DIR, and may be run from anywhere with `make -C`.
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench catchup changes leases availability locks queues apiserver scale size release format
+.PHONY: help run cluster build test verify sim mutants mutate fuzz sanitize chaos power rot lab lint bench profile catchup changes leases availability locks queues apiserver scale size release format
 
 help: ## What can be done here
 	@echo 'Conclave: a coordination service that speaks the etcd v3 API.'
@@ -57,13 +57,18 @@ lab: ## A real Kubernetes of three nodes on this machine, and the operator's tri
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-bench: ## One member against one etcd 3.7.1, three against three, interleaved; writes docs/benchmarks
+bench: ## Against etcd 3.7.1, ZooKeeper and Consul, interleaved, then locks, changes and leases; writes docs/benchmarks (an hour)
 	@scripts/measure.sh bench
+	@$(MAKE) --no-print-directory --keep-going locks changes leases
+
+profile: ## Where the CPU of a put, a get and an event goes, by perf; writes flame graphs and docs/performance.md
+	@scripts/measure.sh profile
 
 catchup: ## A member that comes back a million entries behind, or behind a cut log: what clients feel of it
 	@scripts/measure.sh catch_up
 
 changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup, snapshot, mirror and compaction of it: what clients feel of each
+	@scripts/measure.sh changes --etcd --out docs/benchmarks
 	@scripts/measure.sh changes
 
 leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it

@@ -11,6 +11,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"runtime/debug"
 	"strings"
 	"time"
 
@@ -30,6 +31,8 @@ type options struct {
 	warmup      time.Duration
 	duration    time.Duration
 	statFile    string
+	diskFile    string
+	system      string
 	untilEOF    bool
 	shown       *access.Shown
 }
@@ -48,6 +51,8 @@ type result struct {
 	P999      float64 `json:"p999_ms"`
 	Max       float64 `json:"max_ms"`
 	CPUMicros float64 `json:"server_cpu_us"`
+	OwnMicros float64 `json:"client_cpu_us"`
+	Written   float64 `json:"written_per_op,omitempty"`
 }
 
 func main() {
@@ -62,8 +67,12 @@ func main() {
 	flag.DurationVar(&o.warmup, "warmup", time.Second, "time before the measurement")
 	flag.DurationVar(&o.duration, "duration", 5*time.Second, "time of the measurement")
 	flag.StringVar(&o.statFile, "stat", "", "the servers' /proc/PID/stat, with commas between: their CPU time during the measurement is reported")
+	flag.StringVar(&o.diskFile, "disk", "", "a disk's /sys/dev/block/DEVICE/stat: the bytes that it wrote during the measurement are reported")
+	flag.StringVar(&o.system, "system", "etcd", "whose protocol: etcd; or, for put, get and get-local, zookeeper or consul")
 	flag.BoolVar(&o.untilEOF, "until-eof", false, "the measurement ends with standard input, if that comes before its time is over")
 	flag.Parse()
+	// Its heap is small, so it would be collected dozens of times a second, on cores that the servers need.
+	debug.SetGCPercent(400)
 	if err := run(o); err != nil {
 		fmt.Fprintln(os.Stderr, "loadgen:", err)
 		os.Exit(1)
@@ -71,6 +80,9 @@ func main() {
 }
 
 func run(o options) error {
+	if o.system != "etcd" {
+		return report(other(o))
+	}
 	load, ok := loads[o.load]
 	if !ok {
 		return fmt.Errorf("no load %q; there are %s", o.load, strings.Join(names(), ", "))
@@ -90,7 +102,10 @@ func run(o options) error {
 			return fmt.Errorf("filling the store: %w", err)
 		}
 	}
-	r, err := load.measure(ctx, clients, o)
+	return report(load.measure(ctx, clients, o))
+}
+
+func report(r result, err error) error {
 	if err != nil {
 		return err
 	}

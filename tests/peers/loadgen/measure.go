@@ -39,12 +39,12 @@ type clock struct {
 	start time.Time
 	end   atomic.Pointer[time.Time]
 	ended chan struct{}
-	stat  string
-	cpu   [2]time.Duration
+	o     options
+	used  [2]usage
 }
 
 func newClock(o options) *clock {
-	c := &clock{start: time.Now().Add(o.warmup), ended: make(chan struct{}), stat: o.statFile}
+	c := &clock{start: time.Now().Add(o.warmup), ended: make(chan struct{}), o: o}
 	end := c.start.Add(o.duration)
 	c.end.Store(&end)
 	var once sync.Once
@@ -68,9 +68,9 @@ func (c *clock) over(t time.Time) bool { return t.After(*c.end.Load()) }
 // sample blocks until the end of the measurement.
 func (c *clock) sample() {
 	time.Sleep(time.Until(c.start))
-	c.cpu[0] = cpuTimes(c.stat)
+	c.used[0] = soFar(c.o)
 	<-c.ended
-	c.cpu[1] = cpuTimes(c.stat)
+	c.used[1] = soFar(c.o)
 }
 
 // closed runs N clients, each with one request under way.
@@ -86,7 +86,7 @@ func closed(ctx context.Context, o options, op operation) (result, error) {
 					return
 				}
 				err := op(ctx, i, n)
-				if ended := time.Now(); began.After(c.start) && !c.over(ended) {
+				if ended := time.Now(); ended.After(c.start) && !c.over(ended) {
 					recorders[i].record(ended.Sub(began), err)
 				}
 			}
@@ -153,8 +153,63 @@ func summary(o options, c *clock, recorders []recorder) (result, error) {
 	r.Ops = len(all)
 	r.OpsPerSec = float64(len(all)) / r.Seconds
 	r.P50, r.P99, r.P999, r.Max = at(0.5), at(0.99), at(0.999), at(1)
-	r.CPUMicros = float64((c.cpu[1] - c.cpu[0]).Microseconds()) / float64(len(all))
+	r.charge(c.used[0], c.used[1])
 	return r, nil
+}
+
+// once measures work that is done when it is done, and counts as so many operations.
+func once(o options, ops int, work func() error) (result, error) {
+	began, before := time.Now(), soFar(o)
+	err := work()
+	r := result{Load: o.load, Clients: o.clients, Ops: ops, Seconds: time.Since(began).Seconds()}
+	r.OpsPerSec = float64(ops) / r.Seconds
+	r.charge(before, soFar(o))
+	return r, err
+}
+
+// everySecond does work beside a load, from now until it is stopped or fails.
+func everySecond(work func() error) (stop func() error) {
+	stopped, outcome := make(chan struct{}), make(chan error)
+	go func() {
+		for ticks := time.Tick(time.Second); ; {
+			if err := work(); err != nil {
+				outcome <- err
+				return
+			}
+			select {
+			case <-ticks:
+			case <-stopped:
+				outcome <- nil
+				return
+			}
+		}
+	}()
+	return func() error {
+		close(stopped)
+		return <-outcome
+	}
+}
+
+// usage is what the kernel has counted.
+type usage struct {
+	servers, own time.Duration
+	written      int
+}
+
+func soFar(o options) usage {
+	u := usage{servers: cpuTimes(o.statFile), own: cpuTime("/proc/self/stat")}
+	// The seventh figure, in sectors of 512 bytes whatever the disk's own are.
+	if text, err := os.ReadFile(o.diskFile); err == nil {
+		sectors, _ := strconv.Atoi(strings.Fields(string(text))[6])
+		u.written = 512 * sectors
+	}
+	return u
+}
+
+func (r *result) charge(before, after usage) {
+	r.CPUMicros = float64((after.servers - before.servers).Microseconds()) / float64(r.Ops)
+	r.OwnMicros = float64((after.own - before.own).Microseconds()) / float64(r.Ops)
+	r.Written = float64(after.written-before.written) / float64(r.Ops)
 }
 
 // cpuTimes is the sum over several processes.

@@ -14,12 +14,12 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::sample::{Load, load};
+use super::{middle, one::PUT, sample::Load};
 use crate::{client::Client, process::peers};
 
 /// As in the other tables.
-pub(super) const PEAK: Load = load("put", "put", 64, 10_000, 256);
-pub(super) const OPEN: Load = load("put", "put", 256, 10_000, 256);
+pub(super) const PEAK: Load = PUT;
+pub(super) const OPEN: Load = Load { clients: 256, ..PUT };
 /// How often a member is asked again.
 const LOOK: Duration = Duration::from_millis(50);
 /// What a member says whose state trails its log; as etcd does, under the code for errors that are not known.
@@ -103,10 +103,7 @@ impl Generator {
 }
 
 pub(super) fn median(rounds: &[Value], field: &str) -> f64 {
-    let mut values: Vec<_> = rounds.iter().filter_map(|round| round[field].as_f64()).collect();
-    values.sort_by(f64::total_cmp);
-    let Some(last) = values.len().checked_sub(1) else { return f64::NAN };
-    f64::midpoint(values[last / 2], values[values.len() / 2])
+    middle(&mut rounds.iter().filter_map(|round| round[field].as_f64()).collect::<Vec<_>>())
 }
 
 /// What the rounds before left of old values goes, or the state would be larger each time.

@@ -20,6 +20,7 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::{
+    ROOMY,
     background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
     commit, machine, rank,
     sample::{Target, measure},
@@ -32,7 +33,6 @@ use crate::{
 };
 
 pub const CASES: [&str; 6] = ["move", "newcomer", "backup", "snapshot", "mirror", "compaction"];
-const QUOTA: &str = "--quota-backend-bytes=17179869184";
 /// Who writes while leadership moves.
 const WRITERS: usize = 64;
 /// Acknowledged writes between two moves: the gap of one must not be that of the next.
@@ -116,7 +116,7 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
 }
 
 async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
-    let mut cluster = Growing::found(plan.kind, 3, &[QUOTA]).await?;
+    let mut cluster = Growing::found(plan.kind, 3, &[ROOMY]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024 / COPIES, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = peak / 4.0;
@@ -218,7 +218,7 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
         }
         "mirror" => {
             // It stands in for another machine.
-            let (under, flags) = (vec!["nice".into(), "-19".into()], vec![QUOTA.into()]);
+            let (under, flags) = (vec!["nice".into(), "-19".into()], vec![ROOMY.into()]);
             destination =
                 Server::start(Kind::Conclave, &Options { data_dir: Some(to), under, flags, ..Options::default() })?;
             command.args(["mirror", "--prefix=state", "--finish", &destination.url()])

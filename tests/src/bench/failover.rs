@@ -8,7 +8,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 
-use super::sample::{Load, Target, load, measure};
+use super::{
+    one::PUT,
+    sample::{Target, measure},
+};
 use crate::{
     client::{Client, PATIENCE},
     cluster::{Cluster, eventually},
@@ -20,9 +23,7 @@ const EVERY: Duration = Duration::from_millis(5);
 const LOST: Duration = Duration::from_secs(10);
 /// Acknowledgements before the kill, and after the first one behind it.
 const STEADY: usize = 200;
-/// What is written while a member is away.
-const AWAY: Load = load("put while one is away", "put", 64, 10_000, 256);
-/// How fast, in writes a second: both sides' members have missed the same when they come back, and neither is at its limit.
+/// Writes a second while a member is away: both sides' members have missed the same when they come back, and neither is at its limit.
 pub(super) const AWAY_RATE: f64 = 2_000.0;
 
 /// When each acknowledged probe began and ended.
@@ -34,7 +35,7 @@ pub(super) async fn measure_one(cluster: &mut Cluster, seconds: u32) -> Result<(
     let gap = gap(cluster, leader).await?;
     let survivors = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect::<Vec<_>>();
     let endpoints = survivors.iter().map(|server| server.url()).collect();
-    measure(&Target { servers: survivors, endpoints }, AWAY, Some(AWAY_RATE), seconds)?;
+    measure(&Target { servers: survivors, endpoints }, PUT, Some(AWAY_RATE), seconds)?;
     let rejoined = rejoin(cluster, leader).await?;
     Ok((gap, rejoined))
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::sample::Target;
+use super::{ROOMY, sample::Target};
 use crate::{
     etcdctl::Bare,
     process::{Kind, Options, Server},
@@ -11,7 +11,7 @@ use crate::{
 
 /// What a server wants to see of whoever calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wants {
+pub(super) enum Wants {
     Nothing,
     /// TLS with certificates on both sides.
     Certificate,
@@ -19,30 +19,29 @@ pub enum Wants {
     User,
 }
 
-/// A server, and what the load generator shows it.
+/// A server, and the flags by which the load generator gets to it.
 pub(super) struct Guarded {
-    pub(super) server: Server,
-    endpoint: String,
-    pub(super) shown: Vec<String>,
+    pub(super) flags: Vec<String>,
+    _server: Server,
 }
 
 impl Guarded {
-    pub(super) fn target(&self) -> Target<'_> {
-        Target { servers: vec![&self.server], endpoints: vec![self.endpoint.clone()] }
+    fn new(server: Server, endpoint: String, shown: Vec<String>) -> Result<Self> {
+        let flags = Target { servers: vec![&server], endpoints: vec![endpoint] }.flags()?;
+        Ok(Self { flags: [flags, shown].concat(), _server: server })
     }
 }
 
 impl Wants {
-    pub(super) const ALL: [Self; 3] = [Self::Nothing, Self::Certificate, Self::User];
-
     pub(super) fn start(self, kind: Kind, papers: &Papers) -> Result<Guarded> {
         if self == Self::Certificate {
             let server = secure(kind, papers.flags("", &papers.good, true))?;
             // Behind the endpoint, which the generator has a flag of its own for.
             let shown = Ctl::new(server.client, papers, Some(&papers.good)).flags.split_off(1);
-            return Ok(Guarded { endpoint: format!("https://{}", server.client), server, shown });
+            let endpoint = format!("https://{}", server.client);
+            return Guarded::new(server, endpoint, shown);
         }
-        let server = Server::start(kind, &Options::default())?;
+        let server = Server::start(kind, &Options { flags: vec![ROOMY.to_owned()], ..Options::default() })?;
         let mut shown = Vec::new();
         if self == Self::User {
             let ctl = Ctl { bare: Bare::new(server.client), flags: Vec::new() };
@@ -57,6 +56,7 @@ impl Wants {
             ])?;
             shown.push("--user=bench:of-bench".to_owned());
         }
-        Ok(Guarded { endpoint: server.url(), server, shown })
+        let endpoint = server.url();
+        Guarded::new(server, endpoint, shown)
     }
 }

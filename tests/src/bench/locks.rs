@@ -46,9 +46,9 @@ pub fn run(plan: &Plan) -> Result<Value> {
     let mut cycles = Vec::new();
     for &contenders in &plan.contenders {
         let (mut theirs, mut ours) = (Vec::new(), Vec::new());
-        let target = Target { servers: vec![&etcd], endpoints: vec![etcd.url()] };
+        let target = Target::of(&etcd);
         for _ in 0..plan.rounds {
-            let mutex = load("", "mutex", contenders, 1, 0);
+            let mutex = load("mutex", contenders, 1, 0);
             theirs.push(measure(&target, mutex, None, plan.seconds)?.ops_per_s);
             ours.push(runtime.block_on(turns(&conclave.url(), contenders, plan.seconds))?);
             ours.push(runtime.block_on(turns(&conclave.url(), contenders, plan.seconds))?);

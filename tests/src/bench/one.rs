@@ -1,119 +1,128 @@
 //! One member of each kind side by side, interleaved.
 
-use std::fmt::Write as _;
-
 use anyhow::Result;
-use serde_json::{Value, json};
 
 use super::{
-    Plan, commit,
-    guarded::{Guarded, Wants},
-    machine,
-    sample::{Load, load, measure_showing, median, memory, object, progress},
+    Plan,
+    guarded::Wants,
+    page::{
+        Goal::{self, CpuAtMost, P99AtMost, RateAtLeast, WrittenAtMost},
+        Page, in_turns,
+    },
+    sample::{Load, generate, load},
 };
-use crate::secured::Papers;
+use crate::{process::Kind, secured::Papers};
 
-/// Every row, in the order of the table.
-pub const LOADS: [Load; 17] = [
-    load("put 256 B, 1 client", "put", 1, 10_000, 256),
-    load("put 256 B, 64 clients", "put", 64, 10_000, 256),
-    load("put 256 B, 1,000 clients", "put", 1_000, 10_000, 256),
-    Load { of_peak: Some(0.25), ..load("put 256 B, open loop at a quarter of etcd's peak", "put", 256, 10_000, 256) },
-    load("get, 1 client", "get", 1, 10_000, 256),
-    load("get, 64 clients", "get", 64, 10_000, 256),
-    load("get, 1,000 clients", "get", 1_000, 10_000, 256),
-    load("serializable get, 64 clients", "get-local", 64, 10_000, 256),
-    load("list of 500 × 1 KiB, 16 clients", "list", 16, 1_000, 1_024),
-    load("the same, its 1,000 keys overwritten 2,000 times a second", "list-churn", 16, 1_000, 1_024),
-    load("watch events, 1,000 watchers of one prefix", "watch", 1_000, 1_000, 256),
-    load("one lock, 2 clients take turns", "lock", 2, 1, 1),
-    load("put 256 B, 64 clients, after all that", "put", 64, 10_000, 256),
-    Load { wants: Wants::Certificate, ..load("put 256 B, 64 clients, TLS", "put", 64, 10_000, 256) },
-    Load { wants: Wants::Certificate, ..load("get, 64 clients, TLS", "get", 64, 10_000, 256) },
-    Load { wants: Wants::User, ..load("put 256 B, 64 clients, by a user", "put", 64, 10_000, 256) },
-    Load { wants: Wants::User, ..load("get, 64 clients, by a user", "get", 64, 10_000, 256) },
+/// Name, load, requests a second if it is an open loop, goals.
+type Row = (&'static str, Load, Option<f64>, &'static [Goal]);
+
+pub(super) const PUT: Load = load("put", 64, 10_000, 256);
+pub(super) const GET: Load = load("get", 64, 10_000, 256);
+pub(super) const ECHO: Load = load("echo", 64, 1, 1);
+pub(super) const FAN_OUT: Load = load("watch", 1_000, 1_000, 256);
+const LIST: Load = load("list", 16, 10_000, 1_024);
+const THIRD: Goal = CpuAtMost(1.0 / 3.0);
+const TWICE: Goal = RateAtLeast(2.0);
+
+const PUTS: &[Row] = &[
+    ("echo (a health check), 1 client", Load { clients: 1, ..ECHO }, None, &[]),
+    ("echo, 64 clients", ECHO, None, &[]),
+    ("put 256 B, 1 client", Load { clients: 1, ..PUT }, None, &[]),
+    ("put 256 B, 64 clients", PUT, None, &[THIRD, CpuAtMost(0.2)]),
+    ("put 256 B, 1,000 clients", Load { clients: 1_000, ..PUT }, None, &[THIRD, CpuAtMost(0.2), TWICE]),
+    ("put 256 B, open loop, 4,000 a second", Load { clients: 256, ..PUT }, Some(4_000.0), &[]),
+];
+const COMPACTED: &[Row] = &[
+    (
+        "put 256 B, 64 clients, compacted every second",
+        Load { load: "put-compacted", ..PUT },
+        None,
+        &[WrittenAtMost(1.0)],
+    ),
+    ("put 256 B, 1 client, compacted every second", load("put-compacted", 1, 10_000, 256), None, &[WrittenAtMost(0.5)]),
+];
+const LARGE_PUTS: &[Row] = &[
+    ("put 4 KiB, 1 client", load("put", 1, 1_000, 4 << 10), None, &[]),
+    ("put 4 KiB, 64 clients", load("put", 64, 1_000, 4 << 10), None, &[]),
+    ("put 4 KiB, 1,000 clients", load("put", 1_000, 1_000, 4 << 10), None, &[]),
+];
+/// A thousand of them are more than may be under way (64 MiB): some would be refused.
+const HUGE_PUTS: &[Row] = &[
+    ("put 100 KiB, 1 client", load("put", 1, 1_000, 100 << 10), None, &[]),
+    ("put 100 KiB, 64 clients", load("put", 64, 1_000, 100 << 10), None, &[]),
+];
+const GETS: &[Row] = &[
+    ("get, 1 client", Load { clients: 1, ..GET }, None, &[]),
+    ("get, 64 clients", GET, None, &[THIRD, CpuAtMost(0.125)]),
+    ("get, 1,000 clients", Load { clients: 1_000, ..GET }, None, &[THIRD, CpuAtMost(0.125), TWICE]),
+    ("serializable get, 64 clients", Load { load: "get-local", ..GET }, None, &[]),
+    ("count of 10,000 keys, 16 clients", load("count", 16, 10_000, 256), None, &[]),
+    ("nine gets to a put, 64 clients", Load { load: "mixed", ..GET }, None, &[]),
+    ("nested transaction, 64 clients", Load { load: "nested", ..GET }, None, &[]),
+    ("Kubernetes' update of 1 KiB, 64 clients", load("update", 64, 64, 1_024), None, &[]),
+];
+const LISTS: &[Row] = &[
+    ("list of 500 × 1 KiB, 16 clients", LIST, None, &[TWICE]),
+    ("list of 10,000 × 1 KiB, 4 clients", Load { load: "list-all", clients: 4, ..LIST }, None, &[TWICE]),
+    ("the same by RangeStream", Load { load: "stream", clients: 4, ..LIST }, None, &[]),
+    ("list of 500 of 1,000 keys that change 2,000 times a second", load("list-churn", 16, 1_000, 1_024), None, &[]),
+];
+const WATCHES: &[Row] = &[
+    ("events, 1,000 watchers of one prefix", FAN_OUT, None, &[CpuAtMost(0.2)]),
+    ("the same at 50 puts a second", FAN_OUT, Some(50.0), &[P99AtMost(0.5)]),
+    ("events, 10,000 watchers of one prefix", Load { clients: 10_000, ..FAN_OUT }, None, &[]),
+    ("events, 10,000 keys and 100 watchers of them all", load("watch", 100, 10_000, 256), None, &[]),
+    ("events, 10,000 keys with a watcher each", load("watch-each", 10_000, 10_000, 256), None, &[]),
+];
+const LEASES: &[Row] = &[
+    ("lease grant, 64 clients", load("grant", 64, 1, 1), None, &[]),
+    ("lease keepalive, 64 clients", load("keepalive", 64, 1, 1), None, &[]),
+    ("one lock by the Lock service, 16 clients take turns", load("lock", 16, 1, 1), None, &[]),
+];
+const KUBERNETES: &[Row] = &[
+    ("writes of a Kubernetes of 1,000 nodes", load("kubernetes", 64, 1_000, 2_048), None, &[]),
+    ("writes of a Kubernetes of 5,000 nodes", load("kubernetes", 64, 5_000, 2_048), None, &[]),
+];
+const WITH_TLS: &[Row] = &[("put 256 B, 64 clients, TLS", PUT, None, &[]), ("get, 64 clients, TLS", GET, None, &[])];
+const BY_A_USER: &[Row] =
+    &[("put 256 B, 64 clients, by a user", PUT, None, &[]), ("get, 64 clients, by a user", GET, None, &[])];
+const NOISE: &[Row] = &[
+    ("noise: put 256 B, 64 clients, Conclave on both sides", PUT, None, &[]),
+    ("noise: get, 64 clients, Conclave on both sides", GET, None, &[]),
 ];
 
-/// Runs the plan; what it measured, as JSON.
-///
-/// # Errors
-/// If a server or the generator fails.
-pub fn run(plan: &Plan) -> Result<Value> {
-    let papers = Papers::new()?;
-    let (mut rows, mut peak, mut peaks_of_memory) = (Vec::new(), None, Vec::new());
-    for wants in Wants::ALL {
-        let named = |load: &Load| plan.only.as_ref().is_none_or(|only| load.name.contains(only.as_str()));
-        let loads: Vec<_> = LOADS.into_iter().filter(|load| load.wants == wants && named(load)).collect();
-        if loads.is_empty() {
+/// Each has fresh servers: who the second one is, and what both want to see.
+const GROUPS: [(&[Row], Kind, Wants); 12] = [
+    (PUTS, Kind::Etcd, Wants::Nothing),
+    (COMPACTED, Kind::Etcd, Wants::Nothing),
+    (LARGE_PUTS, Kind::Etcd, Wants::Nothing),
+    (HUGE_PUTS, Kind::Etcd, Wants::Nothing),
+    (GETS, Kind::Etcd, Wants::Nothing),
+    (LISTS, Kind::Etcd, Wants::Nothing),
+    (WATCHES, Kind::Etcd, Wants::Nothing),
+    (LEASES, Kind::Etcd, Wants::Nothing),
+    (KUBERNETES, Kind::Etcd, Wants::Nothing),
+    (WITH_TLS, Kind::Etcd, Wants::Certificate),
+    (BY_A_USER, Kind::Etcd, Wants::User),
+    (NOISE, Kind::Conclave, Wants::Nothing),
+];
+
+const ABOUT: &str = "Clients wait for their answers, unless a rate is named: then latency counts from when a request was due. The latency \
+    of an event counts from the start of its put. The Kubernetes is a model (`tests/peers/loadgen/kubernetes.go`): every node renews \
+    its lease and changes a pod every 10 s, while three API servers watch and four controllers each list a tenth of all pods every second.";
+
+pub(super) fn run(plan: &Plan) -> Result<Page> {
+    let (mut page, papers) = (Page::new("One member against one of etcd", ABOUT, plan)?, Papers::new()?);
+    for (rows, peer, wants) in GROUPS {
+        let rows: Vec<_> = rows.iter().filter(|(name, ..)| plan.has(name)).collect();
+        if rows.is_empty() {
             continue;
         }
-        let servers = [wants.start(plan.kinds[0], &papers)?, wants.start(plan.kinds[1], &papers)?];
-        for load in loads {
-            rows.push(row(plan, load, &servers, &mut peak)?);
-        }
-        if wants == Wants::Nothing {
-            let both = servers.each_ref().map(|server| memory(&server.target()));
-            peaks_of_memory = both.into_iter().collect::<Result<Vec<_>>>()?;
+        let servers = [wants.start(Kind::Conclave, &papers)?, wants.start(peer, &papers)?];
+        for &(name, load, rate, goals) in rows {
+            let samples = in_turns(plan.rounds, |side| generate(&servers[side].flags, load, rate, plan.seconds))?;
+            page.row(name, goals, samples)?;
         }
     }
-    Ok(json!({
-        "first": plan.kinds[0].name(), "second": plan.kinds[1].name(), "seconds": plan.seconds, "rounds": plan.rounds,
-        "machine": machine(), "commit": commit(), "rows": rows, "vm_hwm_mb": peaks_of_memory,
-    }))
-}
-
-/// Measures one load on both. `peak` is etcd's rate of puts by 64 clients, once it is known.
-fn row(plan: &Plan, load: Load, servers: &[Guarded; 2], peak: &mut Option<f64>) -> Result<Value> {
-    let rate = load.of_peak.map(|part| part * peak.unwrap_or(10_000.0));
-    let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..plan.rounds {
-        for side in [0, 1, 1, 0] {
-            let server = &servers[side];
-            samples[side].push(measure_showing(&server.shown, &server.target(), load, rate, plan.seconds)?);
-        }
-    }
-    let sides = samples.map(|side| median(&side));
-    if load.load == "put" && load.clients == 64 {
-        peak.get_or_insert(sides[1].ops_per_s);
-    }
-    eprintln!("{}", progress(load, &sides));
-    Ok(json!({ "load": load.name, "rate": rate, "first": object(&sides[0]), "second": object(&sides[1]) }))
-}
-
-/// The table, for people.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let [a, b] = ["first", "second"].map(|side| result[side].as_str().unwrap_or_default());
-    let mut out = format!(
-        "# One member of {a} against one of {b}\n\n\
-         Commit {}, {}; medians of {} measurements of {} s each, interleaved; the load generator shares the cores.\n\
-         A ratio below 1 is in {a}'s favour for CPU, latency and bytes, above 1 for throughput.\n\n\
-         | load | ops/s {a} | {b} | ratio | CPU µs/op {a} | {b} | ratio | p50 ms {a} | {b} | p99 ms {a} | {b} | disk bytes/op {a} | {b} |\n\
-         |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n",
-        result["commit"].as_str().unwrap_or_default(),
-        result["machine"].as_str().unwrap_or_default(),
-        result["rounds"].as_u64().unwrap_or_default() * 2,
-        result["seconds"],
-    );
-    for row in result["rows"].as_array().into_iter().flatten() {
-        let n = |side: &str, field: &str| row[side][field].as_f64().unwrap_or(f64::NAN);
-        let pair = |field: &str| (n("first", field), n("second", field));
-        let ((ops, ops_b), (cpu, cpu_b)) = (pair("ops_per_s"), pair("cpu_us"));
-        let ((p50, p50_b), (p99, p99_b), (w, w_b)) = (pair("p50_ms"), pair("p99_ms"), pair("written_per_op"));
-        let _ = writeln!(
-            out,
-            "| {} | {ops:.0} | {ops_b:.0} | {:.2} | {cpu:.1} | {cpu_b:.1} | **{:.2}** | {p50:.2} | {p50_b:.2} | {p99:.2} | {p99_b:.2} | {w:.0} | {w_b:.0} |",
-            row["load"].as_str().unwrap_or_default(),
-            ops / ops_b,
-            cpu / cpu_b,
-        );
-    }
-    let memory = |n: usize| result["vm_hwm_mb"][n].as_f64().unwrap_or(f64::NAN);
-    let _ = writeln!(
-        out,
-        "\nPeak memory over all of it, but for TLS and users (VmHWM): {a} {:.0} MB, {b} {:.0} MB.",
-        memory(0),
-        memory(1)
-    );
-    out
+    Ok(page)
 }

@@ -1,55 +1,44 @@
-//! `make bench`: the tables of `docs/benchmarks`, one member against one and three against three.
+//! `make bench`: the pages of `docs/benchmarks` that set loads on Conclave beside the same on its peers.
 
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Parser;
-use conclave_tests::{
-    bench::{self, Plan, one, three, write},
-    process::Kind,
-};
-use serde_json::Value;
+use conclave_tests::bench::{self, PAGES, Page, Plan, report};
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures members of conclave against etcd 3.7.1, interleaved")]
+#[command(about = "Measures Conclave against etcd 3.7.1, ZooKeeper and Consul, interleaved")]
 struct Args {
-    /// Seconds of each measurement, after a second of warm-up.
-    #[arg(long, default_value_t = 4)]
+    /// Seconds of each measurement, after half a second of warm-up.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
     /// How often each load is measured A B B A.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
+    /// All of them if absent.
+    #[arg(long, value_delimiter = ',', value_parser = PAGES.map(|(name, _)| name))]
+    page: Vec<String>,
     /// Only loads whose name contains this.
     #[arg(long)]
     only: Option<String>,
-    /// One against one, or three against three; both if absent.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
-    members: Option<u8>,
-    /// Where JSON and table go; nowhere if absent.
+    /// Where samples, tables and pictures go; nowhere if absent.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Measure etcd against etcd: how far apart equal servers come out here.
-    #[arg(long)]
-    noise: bool,
+    /// Measure nothing: make tables and pictures of the samples that are there.
+    #[arg(long, requires = "out")]
+    again: bool,
 }
 
 fn main() -> Result<()> {
-    let args = Args::parse();
-    bench::must_be_measurable()?;
-    let first = if args.noise { Kind::Etcd } else { Kind::Conclave };
-    let plan = Plan { kinds: [first, Kind::Etcd], seconds: args.seconds, rounds: args.rounds, only: args.only };
-    let chosen = |members| args.members.is_none_or(|only| only == members);
-    let save = |result: &Value, table: &str, name| {
-        println!("{table}");
-        args.out.as_ref().map_or(Ok(()), |folder| write(result, table, folder, name))
-    };
-    if chosen(1) {
-        let result = one::run(&plan)?;
-        save(&result, &one::markdown(&result), "one-member")?;
-    }
-    if chosen(3) {
-        let result = three::run(&plan)?;
-        save(&result, &three::markdown(&result), "three-members")?;
+    let Args { seconds, rounds, page: chosen, only, out, again } = Args::parse();
+    let plan = Plan { seconds, rounds, only };
+    for (name, run) in PAGES.into_iter().filter(|(name, _)| chosen.is_empty() || chosen.iter().any(|one| one == name)) {
+        let page = match &out {
+            Some(folder) if again => Page::read(folder, name)?,
+            _ => bench::must_be_measurable().and_then(|()| run(&plan))?,
+        };
+        println!("{}", report::markdown(&page, name));
+        out.as_ref().map_or(Ok(()), |folder| page.write(folder, name))?;
     }
     Ok(())
 }

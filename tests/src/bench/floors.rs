@@ -1,0 +1,52 @@
+//! The least that the parts of a put can take on this machine, each with nothing of Conclave around it.
+
+use std::{fs::File, os::unix::fs::FileExt, time::Instant};
+
+use anyhow::Result;
+use rocksdb::{DB, Options, WriteBatch, WriteOptions};
+
+use super::{background::value, cpu, middle};
+
+/// Writes of so many bytes, one behind the other into a file that has them already, each synced: the median milliseconds of one, and
+/// its CPU microseconds.
+pub(super) fn fdatasync(bytes: usize) -> Result<(f64, f64)> {
+    const WRITES: usize = 2_000;
+    let folder = tempfile::tempdir()?;
+    let (file, record) = (File::create(folder.path().join("log"))?, value(0, bytes));
+    for at in (0..WRITES * bytes).step_by(4_096) {
+        file.write_all_at(&[0; 4_096], at as u64)?;
+    }
+    file.sync_all()?;
+    let (before, mut times) = (cpu::thread_us()?, Vec::new());
+    for at in (0..WRITES).map(|number| number * bytes) {
+        let began = Instant::now();
+        file.write_all_at(&record, at as u64)?;
+        file.sync_data()?;
+        times.push(began.elapsed().as_secs_f64() * 1e3);
+    }
+    Ok((middle(&mut times), (cpu::thread_us()? - before) / WRITES as f64))
+}
+
+/// CPU microseconds for each of these puts to RocksDB as it comes, without its log, a flush included: the value under one of 10,000
+/// keys, and under its revision together with the one that it replaces. `together`: in one batch.
+pub(super) fn rocksdb(bytes: usize, together: u64) -> Result<f64> {
+    const PUTS: u64 = 500_000;
+    let (folder, mut options, mut unlogged) = (tempfile::tempdir()?, Options::default(), WriteOptions::default());
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    unlogged.disable_wal(true);
+    let store = DB::open_cf(&options, folder.path(), ["cur", "log"])?;
+    let [cur, log] = ["cur", "log"].map(|name| store.cf_handle(name).expect("it was just made"));
+    let (values, before) = (value(0, 1 << 20), cpu::process_us()?);
+    for first in (0..PUTS).step_by(usize::try_from(together)?) {
+        let mut batch = WriteBatch::default();
+        for revision in first..first + together {
+            let both = &values[rand::random_range(..values.len() - 2 * bytes)..][..2 * bytes];
+            batch.put_cf(cur, rand::random_range(0..10_000_u64).to_be_bytes(), &both[..bytes]);
+            batch.put_cf(log, revision.to_be_bytes(), both);
+        }
+        store.write_opt(batch, &unlogged)?;
+    }
+    [cur, log].into_iter().try_for_each(|family| store.flush_cf(family))?;
+    Ok((cpu::process_us()? - before) / PUTS as f64)
+}

@@ -1,0 +1,89 @@
+//! One member of each kind that grows to a million keys, and to ten million.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use conclave_proto::etcdserverpb as pb;
+
+use super::{
+    Plan, ROOMY,
+    background::PATIENCE,
+    page::{Page, in_turns},
+    sample::{Target, load, measure},
+};
+use crate::{
+    client::Client,
+    process::{Kind, Options, Server, free_ports},
+};
+
+const SIZES: [(&str, u32); 2] = [("1 M", 1_000_000), ("10 M", 10_000_000)];
+const VALUE: u32 = 256;
+const ABOUT: &str = "Values have 256 B and do not compress. The first million keys come by a put each, the others a hundred to a \
+    transaction; an operation is a key there, and an event in the catch-up. Memory is the most that was resident (VmHWM): etcd's \
+    includes the pages of the file that it maps, Conclave's does not include the kernel's cache.";
+
+pub(super) fn run(plan: &Plan) -> Result<Page> {
+    let (mut page, folder) = (Page::new("A million keys, and ten million", ABOUT, plan)?, tempfile::tempdir()?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let start = |kind: Kind| {
+        let (data_dir, addresses) = (Some(folder.path().join(kind.name())), Some(free_ports()?));
+        let options = Options { data_dir, addresses, flags: vec![ROOMY.to_owned()], ..Options::default() };
+        anyhow::Ok((Server::start(kind, &options)?, options))
+    };
+    let mut sides = [start(Kind::Conclave)?, start(Kind::Etcd)?];
+    for (size, keys) in SIZES.into_iter().filter(|(size, _)| plan.has(size)) {
+        let sample = |side: usize, load| measure(&Target::of(&sides[side].0), load, None, plan.seconds);
+        let once = |load| anyhow::Ok([vec![sample(0, load)?], vec![sample(1, load)?]]);
+        page.row(&format!("growing to {size} keys"), &[], once(load("grow", 1_000, keys, VALUE))?)?;
+        let gets = in_turns(plan.rounds, |side| sample(side, load("get", 64, keys, VALUE)))?;
+        page.row(&format!("get at random of {size} keys, 64 clients"), &[], gets)?;
+        let each = |figure: fn(&Server) -> Result<u64>| {
+            anyhow::Ok([vec![figure(&sides[0].0)? as f64], vec![figure(&sides[1].0)? as f64]])
+        };
+        page.figure(&format!("{size} keys: most memory, MB"), each(|server| Target::of(server).memory())?);
+        page.figure(&format!("{size} keys: on disk, MB"), each(|server| Ok(on_disk(&server.data_dir)? >> 20))?);
+        if keys == SIZES[0].1 {
+            page.row(
+                "1,000 watchers catch up from 1 M revisions back",
+                &[],
+                once(load("catch-up", 1_000, keys, VALUE))?,
+            )?;
+        }
+        let [ours, theirs] = sides.each_mut().map(|(server, options)| runtime.block_on(restart(server, options)));
+        page.figure(&format!("{size} keys: from kill -9 to a linearizable get, s"), [vec![ours?], vec![theirs?]]);
+    }
+    Ok(page)
+}
+
+/// Seconds.
+async fn restart(server: &mut Server, options: &Options) -> Result<f64> {
+    server.kill()?;
+    let began = Instant::now();
+    *server = Server::spawn(server.kind, options)?;
+    let answered = async {
+        let mut looks = tokio::time::interval(Duration::from_millis(5));
+        loop {
+            looks.tick().await;
+            let Ok(mut client) = Client::connect(&server.url()).await else { continue };
+            let first = pb::RangeRequest { key: "bench/00000000".into(), ..Default::default() };
+            if client.kv.range(first).await.is_ok_and(|found| found.get_ref().count == 1) {
+                return began.elapsed().as_secs_f64();
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, answered).await.with_context(|| server.log())
+}
+
+/// Bytes that the files below a folder take. One that goes meanwhile takes none.
+fn on_disk(folder: &Path) -> Result<u64> {
+    let of = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => on_disk(&entry.path()),
+        found => Ok(found.map_or(0, |found| found.blocks() * 512)),
+    };
+    fs::read_dir(folder)?.flatten().map(of).sum()
+}

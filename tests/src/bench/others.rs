@@ -1,0 +1,129 @@
+//! One member against one ZooKeeper and one Consul, in what all three can do: to write and to read a key.
+
+use std::{
+    fs,
+    net::TcpStream,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    Plan,
+    one::{GET, PUT},
+    page::{Page, first_line, in_turns},
+    sample::{Load, Target, aim, generate, measure},
+};
+use crate::{
+    cluster::eventually,
+    process::{Kind, Options, Server, free_ports, skip},
+};
+
+/// Where Debian's package has it.
+const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
+const ROWS: [(&str, Load); 3] =
+    [("put 256 B, 1 client", Load { clients: 1, ..PUT }), ("put 256 B, 64 clients", PUT), ("get, 64 clients", GET)];
+/// Seconds of each load that are not measured: Java compiles as it runs.
+const WARM: u32 = 5;
+const ABOUT: &str = "Each is called by its own protocol, and those cost the generator very different CPU: gRPC most, ZooKeeper's least. \
+    ZooKeeper and Consul keep no history and hold all keys in memory.";
+
+/// A server of another kind.
+struct Other {
+    child: Child,
+    endpoint: String,
+    version: String,
+}
+
+impl Drop for Other {
+    fn drop(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+    }
+}
+
+/// None: it is not installed.
+type Start = fn(&Path) -> Result<Option<Other>>;
+
+pub(super) fn run(plan: &Plan) -> Result<Page> {
+    let mut page = Page::new("One member against ZooKeeper and Consul", ABOUT, plan)?;
+    page.versions.truncate(1);
+    page.peer = "the other".to_owned();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    for (name, start) in [("ZooKeeper", zookeeper as Start), ("Consul", consul)] {
+        let folder = tempfile::tempdir()?;
+        let Some(other) = start(folder.path())? else {
+            skip(&format!("no {name}"));
+            continue;
+        };
+        page.versions.push(other.version.clone());
+        let mut flags = aim(std::slice::from_ref(&other.endpoint), &[other.child.id()], folder.path())?;
+        flags.push(format!("-system={}", name.to_lowercase()));
+        runtime.block_on(eventually(name, async || {
+            TcpStream::connect(&other.endpoint)?;
+            generate(&flags, Load { clients: 1, keys: 1, ..PUT }, None, 1)
+        }))?;
+        let ours = Server::start(Kind::Conclave, &Options::default())?;
+        for (row, load) in ROWS.into_iter().filter(|(row, _)| plan.has(row)) {
+            generate(&flags, load, None, WARM)?;
+            let samples = in_turns(plan.rounds, |side| match side {
+                0 => measure(&Target::of(&ours), load, None, plan.seconds),
+                _ => generate(&flags, load, None, plan.seconds),
+            });
+            page.row(&format!("{name}: {row}"), &[], samples?)?;
+        }
+    }
+    Ok(page)
+}
+
+fn quietly(command: &mut Command) -> Result<Child> {
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .with_context(|| format!("{command:?}"))
+}
+
+fn zookeeper(folder: &Path) -> Result<Option<Other>> {
+    if !Path::new(ZOOKEEPER).exists() {
+        return Ok(None);
+    }
+    let java = |class: &str| {
+        let mut java = Command::new("java");
+        java.args(["-cp", ZOOKEEPER, &format!("org.apache.zookeeper.{class}")]);
+        java
+    };
+    let (address, settings) = (free_ports()?.0, folder.join("zoo.cfg"));
+    let (folder, port) = (folder.display(), address.port());
+    let lines = format!("dataDir={folder}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n");
+    fs::write(&settings, lines)?;
+    let version = first_line(&mut java("version.VersionInfoMain"))?;
+    ensure!(!version.is_empty(), "{ZOOKEEPER} does not run");
+    let child = quietly(java("server.ZooKeeperServerMain").arg(settings))?;
+    Ok(Some(Other { child, endpoint: address.to_string(), version }))
+}
+
+fn consul(folder: &Path) -> Result<Option<Other>> {
+    let Ok(version) = first_line(Command::new("consul").arg("version")) else { return Ok(None) };
+    let ((http, server), (gossip, _)) = (free_ports()?, free_ports()?);
+    let ports = format!(
+        "ports {{ http={} server={} serf_lan={} serf_wan=-1 dns=-1 }}",
+        http.port(),
+        server.port(),
+        gossip.port()
+    );
+    let mut agent = Command::new("consul");
+    agent.args([
+        "agent",
+        "-server",
+        "-bootstrap",
+        "-bind=127.0.0.1",
+        "-hcl",
+        &ports,
+        "-hcl",
+        "disable_update_check=true",
+    ]);
+    let child = quietly(agent.arg("-data-dir").arg(folder))?;
+    Ok(Some(Other { child, endpoint: http.to_string(), version }))
+}

@@ -1,0 +1,197 @@
+//! A [`Page`] for people: tables and a picture, made of its samples and of nothing else.
+
+use std::fmt::Write as _;
+
+use super::{
+    middle,
+    page::{Goal, Page, Row},
+    sample::Sample,
+};
+
+type Field = fn(&Sample) -> f64;
+
+const RATE: Field = |sample| sample.ops_per_s;
+const CPU: Field = |sample| sample.server_cpu_us;
+const P50: Field = |sample| sample.p50_ms;
+const P99: Field = |sample| sample.p99_ms;
+const WRITTEN: Field = |sample| sample.written_per_op;
+
+/// Of the ratios of samples that were taken one after the other.
+#[derive(Debug, PartialEq)]
+struct Ratio {
+    median: f64,
+    least: f64,
+    most: f64,
+}
+
+impl Ratio {
+    fn of([ours, theirs]: &[Vec<f64>; 2]) -> Self {
+        let mut ratios: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+        let median = middle(&mut ratios);
+        Self { median, least: ratios[0], most: ratios[ratios.len() - 1] }
+    }
+}
+
+impl std::fmt::Display for Ratio {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "**{:.2}**", self.median)?;
+        if self.least < self.most { write!(out, " ({:.2}–{:.2})", self.least, self.most) } else { Ok(()) }
+    }
+}
+
+impl Row {
+    fn values(&self, field: Field) -> [Vec<f64>; 2] {
+        self.samples.each_ref().map(|side| side.iter().map(field).collect())
+    }
+
+    fn ratio(&self, field: Field) -> Ratio {
+        Ratio::of(&self.values(field))
+    }
+
+    fn pair(&self, field: Field) -> String {
+        pair(self.values(field))
+    }
+
+    /// What a goal asks, what was measured, and whether that is enough.
+    fn judge(&self, goal: Goal) -> (String, Ratio, bool) {
+        let (what, field, bound) = match goal {
+            Goal::RateAtLeast(bound) => {
+                let ratio = self.ratio(RATE);
+                let met = ratio.median >= bound;
+                return (format!("ops/s ≥ {bound:.2}"), ratio, met);
+            }
+            Goal::CpuAtMost(bound) => ("CPU", CPU, bound),
+            Goal::P99AtMost(bound) => ("p99", P99, bound),
+            Goal::WrittenAtMost(bound) => ("disk bytes", WRITTEN, bound),
+        };
+        let ratio = self.ratio(field);
+        let met = ratio.median <= bound;
+        (format!("{what} ≤ {bound:.2}"), ratio, met)
+    }
+}
+
+/// Three digits, or all that stand before the point.
+pub(super) fn digits(value: f64) -> String {
+    let places = [100.0, 10.0].iter().take_while(|bound| value < **bound).count();
+    if value > 0.0 { format!("{value:.places$}") } else { "–".to_owned() }
+}
+
+fn pair(values: [Vec<f64>; 2]) -> String {
+    values.map(|mut side| digits(middle(&mut side))).join(" / ")
+}
+
+pub(super) fn progress(row: &Row) -> String {
+    let (rate, cpu) = (row.ratio(RATE).median, row.ratio(CPU).median);
+    format!("{:<64} {:>18} ops/s ×{rate:<6.2} {:>16} CPU µs ×{cpu:.2}", row.name, row.pair(RATE), row.pair(CPU))
+}
+
+/// `name`: that of its files.
+#[must_use]
+pub fn markdown(page: &Page, name: &str) -> String {
+    let Page { title, about, peer, commit, machine, seconds, .. } = page;
+    let mut out = format!(
+        "# {title}\n\nCommit {commit}; {}; {machine}, which the load generator shares. Every write is synced. {about}\n\n\
+         ![How many times better than {peer}]({name}.svg)\n\n\
+         Pairs are Conclave / {peer}. Loads are measured in turns, A B B A, for {seconds} s each unless they have an end of their own. \
+         A ratio is the median of those of neighbouring samples, with the least and the largest; all samples are in \
+         [{name}.json]({name}.json).\n\n\
+         | load | ops/s | ratio | server CPU µs/op | ratio | generator CPU µs/op | p50 ms | p99 ms | disk bytes/op |\n\
+         |---|--:|--:|--:|--:|--:|--:|--:|--:|\n",
+        page.versions.join("; "),
+    );
+    for row in &page.rows {
+        let [rate, cpu, own, p50, p99, written] =
+            [RATE, CPU, |sample| sample.client_cpu_us, P50, P99, WRITTEN].map(|field| row.pair(field));
+        let (name, faster, cheaper) = (&row.name, row.ratio(RATE), row.ratio(CPU));
+        let _ = writeln!(out, "| {name} | {rate} | {faster} | {cpu} | {cheaper} | {own} | {p50} | {p99} | {written} |");
+    }
+    if !page.figures.is_empty() {
+        out.push_str("\n| less is better | median | largest | ratio |\n|---|--:|--:|--:|\n");
+    }
+    for figure in &page.figures {
+        let largest = figure.values.each_ref().map(|side| side.iter().copied().reduce(f64::max).into_iter().collect());
+        let (name, ratio) = (&figure.name, Ratio::of(&figure.values));
+        let _ = writeln!(out, "| {name} | {} | {} | {ratio} |", pair(figure.values.clone()), pair(largest));
+    }
+    if page.rows.iter().any(|row| !row.goals.is_empty()) {
+        out.push_str("\n## Goals\n\n[What stands in the way](../performance.md) of those that are missed.\n\n");
+        out.push_str("| load | ratio wanted | measured | |\n|---|---|--:|---|\n");
+    }
+    for row in &page.rows {
+        for (wanted, ratio, met) in row.goals.iter().map(|goal| row.judge(*goal)) {
+            let _ = writeln!(out, "| {} | {wanted} | {ratio} | {} |", row.name, if met { "met" } else { "**missed**" });
+        }
+    }
+    out
+}
+
+/// Two bars a load, on a scale of doublings: how many times as fast, and how many times as much work for the same CPU.
+pub(super) fn picture(page: &Page) -> String {
+    const LINE: usize = 26;
+    const DOUBLINGS: std::ops::RangeInclusive<i32> = -1..=5;
+    const BARS: [(&str, &str); 2] = [("operations a second", "#0072b2"), ("operations for the same CPU", "#e69f00")];
+    let x = |times: f64| 500.0 + 70.0 * times.log2().clamp((*DOUBLINGS.start()).into(), (*DOUBLINGS.end()).into());
+    let (top, bottom) = (50, 50 + LINE * page.rows.len());
+    let mut out = format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' width='900' height='{}' font-family='sans-serif' font-size='12'>\n\
+         <rect width='100%' height='100%' fill='white'/><text x='10' y='20'>Times {}:</text>\n",
+        bottom + 10,
+        page.peer
+    );
+    for (left, (meaning, colour)) in [200, 380].into_iter().zip(BARS) {
+        let _ = writeln!(out, "<text x='{left}' y='20' fill='{colour}'>■ {meaning}</text>");
+    }
+    for times in DOUBLINGS.map(|doublings| 2_f64.powi(doublings)) {
+        let (x, colour) = (x(times), if times == 1.0 { "black" } else { "#ddd" });
+        let _ = writeln!(
+            out,
+            "<path d='M{x} {top}V{bottom}' stroke='{colour}'/><text x='{x}' y='44' text-anchor='middle'>{times}</text>"
+        );
+    }
+    for (y, row) in (top..).step_by(LINE).zip(&page.rows) {
+        let _ = writeln!(out, "<text x='420' y='{}' text-anchor='end'>{}</text>", y + 16, row.name);
+        let [ours, theirs] = row.values(CPU);
+        for ((y, ratio), (_, colour)) in
+            [(y + 8, row.ratio(RATE)), (y + 18, Ratio::of(&[theirs, ours]))].iter().zip(BARS)
+        {
+            let [one, median, least, most] = [1.0, ratio.median, ratio.least, ratio.most].map(x);
+            let _ = writeln!(
+                out,
+                "<path d='M{one} {y}H{median:.0}' stroke='{colour}' stroke-width='9'/><path d='M{least:.0} {y}H{most:.0}' stroke='black'/>\
+                 <text x='{:.0}' y='{}' font-size='10'>{:.1}</text>",
+                most.max(one) + 4.0,
+                y + 4,
+                ratio.median
+            );
+        }
+    }
+    out + "</svg>\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{bench::PAGES, process::root};
+
+    #[test]
+    fn ratios_are_of_neighbours() {
+        let side = |costs: [f64; 3]| costs.map(|server_cpu_us| Sample { server_cpu_us, ..Sample::default() }).to_vec();
+        let row =
+            Row { name: String::new(), goals: Vec::new(), samples: [side([1.0, 6.0, 30.0]), side([4.0, 8.0, 60.0])] };
+        assert_eq!(row.ratio(CPU), Ratio { median: 0.5, least: 0.25, most: 0.75 });
+        assert_eq!([0.49, 0.5].map(|bound| row.judge(Goal::CpuAtMost(bound)).2), [false, true]);
+    }
+
+    /// No figure there was written by hand.
+    #[test]
+    fn the_pages_are_what_their_samples_give() {
+        let folder = root().join("docs/benchmarks");
+        for (name, _) in PAGES {
+            let page = Page::read(&folder, name).expect("its samples");
+            for (ending, made) in [("md", markdown(&page, name)), ("svg", picture(&page))] {
+                let kept = std::fs::read_to_string(folder.join(format!("{name}.{ending}"))).expect("a page");
+                assert!(kept == made, "{name}.{ending}: scripts/measure.sh bench --again --out docs/benchmarks");
+            }
+        }
+    }
+}

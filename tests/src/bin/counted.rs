@@ -1,0 +1,21 @@
+//! The program `conclave`, which tells what it has allocated so far to each who connects to the socket `COUNTS_SOCKET`: how often,
+//! and how many bytes. For the test `costs`.
+
+use std::{alloc::System, io::Write, os::unix::net::UnixListener, process::ExitCode};
+
+use anyhow::{Context, Result};
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+fn main() -> Result<ExitCode> {
+    let listener = UnixListener::bind(std::env::var_os("COUNTS_SOCKET").context("no COUNTS_SOCKET")?)?;
+    std::thread::spawn(move || {
+        for mut asker in listener.incoming().flatten() {
+            let counts = ALLOCATOR.stats();
+            let _ = write!(asker, "{} {}", counts.allocations + counts.reallocations, counts.bytes_allocated);
+        }
+    });
+    Ok(conclave_server::server::main())
+}

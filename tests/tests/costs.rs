@@ -1,0 +1,118 @@
+//! What the hot paths allocate, as a guard against work that creeps in: unlike times, these counts are the same on every machine,
+//! busy or not. A copy more shows in the bytes. RocksDB's own allocations are not counted.
+//!
+//! Calls are made one after the other, so each bears all that a batch costs. Who makes one cheaper lowers its figure here.
+
+use std::{os::unix::net::UnixStream, path::PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::etcdserverpb::{self as pb, compare, request_op::Request, watch_request::RequestUnion};
+use conclave_tests::{
+    client::Client,
+    process::{Kind, Options, Server},
+};
+use tokio_stream::StreamExt;
+
+/// Allocations and bytes of one call, with values of 1 KiB.
+const PUT: [u64; 2] = [48, 22_700];
+const UPDATE: [u64; 2] = [59, 26_000];
+const GET: [u64; 2] = [14, 6_200];
+const LIST_OF_500: [u64; 2] = [47, 1_392_000];
+const PUT_FOR_100_WATCHERS: [u64; 2] = [63, 354_500];
+
+/// How far a count may be from its figure: other versions of the compiler and of libraries differ a little.
+const LEEWAY: f64 = 0.1;
+
+struct Meter {
+    socket: PathBuf,
+    beyond: Vec<String>,
+}
+
+impl Meter {
+    fn so_far(&self) -> Result<[u64; 2]> {
+        let said = std::io::read_to_string(UnixStream::connect(&self.socket)?)?;
+        let (times, bytes) = said.split_once(' ').context("two numbers")?;
+        Ok([times.parse()?, bytes.parse()?])
+    }
+
+    /// The lower quartile counts: what the member's clocks make it do meanwhile only adds.
+    async fn judge(&mut self, name: &str, figures: [u64; 2], mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+        let (mut before, mut costs) = (self.so_far()?, Vec::new());
+        for _ in 0..400 {
+            call().await?;
+            let after = self.so_far()?;
+            costs.push([0, 1].map(|n| after[n] - before[n]));
+            before = after;
+        }
+        let cost = [0, 1].map(|n| {
+            costs.sort_unstable_by_key(|cost| cost[n]);
+            costs[costs.len() / 4][n]
+        });
+        println!("{name}: {cost:?}");
+        if (0..2).any(|n| cost[n].abs_diff(figures[n]) as f64 > LEEWAY * figures[n] as f64) {
+            self.beyond.push(format!("{name} takes {cost:?}, not {figures:?}"));
+        }
+        Ok(())
+    }
+}
+
+fn put(number: u32) -> pb::PutRequest {
+    pb::PutRequest { key: format!("key/{number:03}").into(), value: vec![7; 1_024].into(), ..Default::default() }
+}
+
+/// As Kubernetes writes.
+fn update(seen: i64) -> pb::TxnRequest {
+    let (target, target_union) = (compare::CompareTarget::Mod.into(), Some(compare::TargetUnion::ModRevision(seen)));
+    let get = pb::RangeRequest { key: put(0).key, ..Default::default() };
+    pb::TxnRequest {
+        compare: vec![pb::Compare { key: put(0).key, target, target_union, ..Default::default() }],
+        success: vec![pb::RequestOp { request: Some(Request::RequestPut(put(0))) }],
+        failure: vec![pb::RequestOp { request: Some(Request::RequestRange(get)) }],
+    }
+}
+
+#[tokio::test]
+async fn hot_paths_allocate_what_they_did() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut meter = Meter { socket: folder.path().join("counts"), beyond: Vec::new() };
+    let env = vec![("COUNTS_SOCKET".to_owned(), meter.socket.display().to_string())];
+    let options = Options { program: Some(env!("CARGO_BIN_EXE_counted").into()), env, ..Options::default() };
+    let server = Server::start(Kind::Conclave, &options)?;
+    let Client { mut kv, mut watch, .. } = Client::connect(&server.url()).await?;
+    for number in 0..500 {
+        kv.put(put(number)).await?;
+    }
+    meter.judge("a put", PUT, async || Ok(kv.put(put(0)).await.map(drop)?)).await?;
+    let mut seen = kv.put(put(0)).await?.into_inner().header.context("a header")?.revision;
+    let updating = async || {
+        ensure!(kv.txn(update(seen)).await?.into_inner().succeeded);
+        seen += 1;
+        Ok(())
+    };
+    meter.judge("an update", UPDATE, updating).await?;
+    for (name, figures, range_end, limit) in [("a get", GET, "", 1), ("a list", LIST_OF_500, "key0", 500)] {
+        let range = pb::RangeRequest { key: put(0).key, range_end: range_end.into(), limit, ..Default::default() };
+        let reading = async || {
+            ensure!(kv.range(range.clone()).await?.into_inner().kvs.len() as i64 == limit);
+            Ok(())
+        };
+        meter.judge(name, figures, reading).await?;
+    }
+    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key: put(0).key, ..Default::default() });
+    let creates = tokio_stream::iter(vec![pb::WatchRequest { request_union: Some(create) }; 100]);
+    let mut told = watch.watch(creates.chain(tokio_stream::pending())).await?.into_inner();
+    let mut hear_all = async |events: usize| {
+        for _ in 0..100 {
+            ensure!(told.message().await?.context("the stream ended")?.events.len() == events);
+        }
+        Ok(())
+    };
+    hear_all(0).await?;
+    let watched = async || {
+        kv.put(put(0)).await?;
+        hear_all(1).await
+    };
+    meter.judge("a put that is watched", PUT_FOR_100_WATCHERS, watched).await?;
+    ensure!(meter.beyond.is_empty(), "allocations and bytes: {:#?}", meter.beyond);
+    Ok(())
+}
