@@ -47,7 +47,7 @@ type Start = fn(&Path) -> Result<Option<Other>>;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::new("One member against ZooKeeper and Consul", ABOUT, plan)?;
-    page.versions.truncate(1);
+    page.versions.clear();
     page.peer = "the other".to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for (name, start) in [("ZooKeeper", zookeeper as Start), ("Consul", consul)] {

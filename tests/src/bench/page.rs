@@ -15,6 +15,7 @@ pub struct Page {
     /// What a reader has to know of its rows.
     pub(super) about: String,
     pub(super) peer: String,
+    /// Of the peers.
     pub(super) versions: Vec<String>,
     pub(super) commit: String,
     pub(super) machine: String,
@@ -50,13 +51,11 @@ pub(super) enum Goal {
 
 impl Page {
     pub(super) fn new(title: &str, about: &str, plan: &Plan) -> Result<Self> {
-        let versions =
-            [Kind::Conclave, Kind::Etcd].map(|kind| first_line(Command::new(kind.program()?).arg("--version")));
         Ok(Self {
             title: title.to_owned(),
             about: about.to_owned(),
             peer: Kind::Etcd.name().to_owned(),
-            versions: versions.into_iter().collect::<Result<_>>()?,
+            versions: vec![first_line(Command::new(Kind::Etcd.program()?).arg("--version"))?],
             commit: commit(),
             machine: machine(),
             seconds: plan.seconds,

@@ -34,7 +34,7 @@ impl Ratio {
 
 impl std::fmt::Display for Ratio {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "**{:.2}**", self.median)?;
+        write!(out, "**{:.*}**", out.precision().unwrap_or(2), self.median)?;
         if self.least < self.most { write!(out, " ({:.2}–{:.2})", self.least, self.most) } else { Ok(()) }
     }
 }
@@ -58,7 +58,7 @@ impl Row {
             Goal::RateAtLeast(bound) => {
                 let ratio = self.ratio(RATE);
                 let met = ratio.median >= bound;
-                return (format!("ops/s ≥ {bound:.2}"), ratio, met);
+                return (format!("ops/s ≥ {bound:.3}"), ratio, met);
             }
             Goal::CpuAtMost(bound) => ("CPU", CPU, bound),
             Goal::P99AtMost(bound) => ("p99", P99, bound),
@@ -66,7 +66,7 @@ impl Row {
         };
         let ratio = self.ratio(field);
         let met = ratio.median <= bound;
-        (format!("{what} ≤ {bound:.2}"), ratio, met)
+        (format!("{what} ≤ {bound:.3}"), ratio, met)
     }
 }
 
@@ -119,7 +119,8 @@ pub fn markdown(page: &Page, name: &str) -> String {
     }
     for row in &page.rows {
         for (wanted, ratio, met) in row.goals.iter().map(|goal| row.judge(*goal)) {
-            let _ = writeln!(out, "| {} | {wanted} | {ratio} | {} |", row.name, if met { "met" } else { "**missed**" });
+            let _ =
+                writeln!(out, "| {} | {wanted} | {ratio:.3} | {} |", row.name, if met { "met" } else { "**missed**" });
         }
     }
     out
@@ -128,9 +129,9 @@ pub fn markdown(page: &Page, name: &str) -> String {
 /// Two bars a load, on a scale of doublings: how many times as fast, and how many times as much work for the same CPU.
 pub(super) fn picture(page: &Page) -> String {
     const LINE: usize = 26;
-    const DOUBLINGS: std::ops::RangeInclusive<i32> = -1..=5;
+    const DOUBLINGS: std::ops::RangeInclusive<i32> = -3..=5;
     const BARS: [(&str, &str); 2] = [("operations a second", "#0072b2"), ("operations for the same CPU", "#e69f00")];
-    let x = |times: f64| 500.0 + 70.0 * times.log2().clamp((*DOUBLINGS.start()).into(), (*DOUBLINGS.end()).into());
+    let x = |times: f64| 600.0 + 52.0 * times.log2().clamp((*DOUBLINGS.start()).into(), (*DOUBLINGS.end()).into());
     let (top, bottom) = (50, 50 + LINE * page.rows.len());
     let mut out = format!(
         "<svg xmlns='http://www.w3.org/2000/svg' width='900' height='{}' font-family='sans-serif' font-size='12'>\n\
