@@ -53,6 +53,10 @@ async fn a_list_of_files_that_lost_its_end_costs_no_table() -> Result<()> {
     let mut server = Server::start(Kind::Conclave, &options)?;
     let manifest = data.join("kv").join(fs::read_to_string(data.join("kv/CURRENT"))?.trim());
     let early = fs::read(&manifest)?;
+    // A compaction may remove the tables that the early list names, and then their lack is all that is found.
+    let files = fs::read_dir(data.join("kv"))?.flatten().map(|file| file.path());
+    let tables = files.filter(|file| file.extension().is_some_and(|end| end == "sst"));
+    let tables = tables.map(|table| Ok((fs::read(&table)?, table))).collect::<Result<Vec<_>>>()?;
     let mut client = Client::connect(&server.url()).await?;
     client.kv.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await?;
     fill_log(&client, &data).await?;
@@ -60,6 +64,7 @@ async fn a_list_of_files_that_lost_its_end_costs_no_table() -> Result<()> {
 
     let whole = fs::read(&manifest)?;
     fs::write(&manifest, early)?;
+    tables.iter().filter(|(_, table)| !table.exists()).try_for_each(|(bytes, table)| fs::write(table, bytes))?;
     let refused = Server::start(Kind::Conclave, &options).err().context("it started")?.to_string();
     ensure!(refused.contains("data-damaged") && refused.contains("the raft log begins at"), "{refused}");
     fs::write(&manifest, whole)?;
