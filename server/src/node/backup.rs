@@ -22,8 +22,9 @@ use crate::{
     types::Revision,
 };
 
-/// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody.
-const REST: f32 = 1.0;
+/// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. While clients write
+/// it has a fifth of the time; 1 GiB is still saved within a minute (`make changes`).
+const REST: f32 = 4.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
