@@ -15,7 +15,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -32,6 +32,7 @@ use super::{
     raft_thread::Event,
     shared::Shared,
     staging::{Session, Staging, StagingFailed},
+    thread::lock,
 };
 use crate::{
     engine::View,
@@ -155,7 +156,7 @@ impl Archives {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// Opens an archive of what is published now. None: the follower has one, too many are open, or the state is not
@@ -406,12 +407,11 @@ pub(super) fn receive<I: LogIo>(
     begin: impl Fn(&mut Staging<I>, &ArchiveMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
     stopping: impl Fn() -> bool,
 ) -> Result<Option<(ArchiveMeta, Term)>, StagingFailed> {
-    let lock = || staging.lock().unwrap_or_else(PoisonError::into_inner);
     let mut incoming = Incoming::default();
     while !stopping() {
         let Some(frame) = pipe.receive(PATIENCE) else { break };
         // In a statement of its own: the lock is let go before anything is sent.
-        let answer = incoming.take(&mut lock(), frame, &begin)?;
+        let answer = incoming.take(&mut lock(staging), frame, &begin)?;
         match answer {
             Some(ToSender::Staged) => return Ok(incoming.archive()),
             Some(answer) if pipe.send(answer) && matches!(answer, ToSender::Have(_)) => {}

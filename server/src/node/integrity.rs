@@ -5,7 +5,7 @@
 //! without it, and meanwhile answers no comparison, so that no other damaged member counts on it.
 
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Mutex, MutexGuard, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -15,6 +15,7 @@ use super::{
     message::{Message, MessageKind},
     raft_thread::RaftThread,
     stats::Stats,
+    thread::lock,
 };
 use crate::{
     engine,
@@ -42,12 +43,12 @@ impl Findings {
     }
 
     pub(super) fn digests(&self) -> MutexGuard<'_, Digests> {
-        self.digests.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.digests)
     }
 
     /// What the last scrub met.
     pub(super) fn damage(&self) -> MutexGuard<'_, Option<String>> {
-        self.damage.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.damage)
     }
 }
 

@@ -4,11 +4,11 @@
 //! index, so a lease is known before its grant is answered, and none is forgotten between the table that a new leader
 //! reads and the first grant of its term. Expiry is proposed in the leader's own term and counts in no other.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 
-use super::asks::fresh_ms;
+use super::{asks::fresh_ms, thread::lock};
 use crate::{
     error::Error,
     lease::{self, Expiry, Note},
@@ -55,7 +55,7 @@ impl Keeper {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// This member leads, as of the view.

@@ -22,13 +22,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use super::{
     keeper::Keeper,
     mailbox::Ticket,
     message::{LeaseAnswer, LeaseAsk, LeaseTime},
+    thread::lock,
 };
 use crate::types::{LeaseId, MemberId, Term};
 
@@ -71,7 +72,7 @@ pub struct LeaseDesk {
 
 impl LeaseDesk {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// Moves deadlines. Questions that came before this member's keeper keeps the time of the term are dropped.

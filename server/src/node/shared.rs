@@ -30,6 +30,7 @@ use super::{
     roster::Rosters,
     space::SpaceFacts,
     stats::Stats,
+    thread::lock,
     transport::Transport,
 };
 use crate::{
@@ -163,14 +164,14 @@ impl Shared {
     pub(super) fn add_token(&self, issued: Issued) {
         if issued.index > self.tokens_above {
             let now_ms = self.now_ms();
-            self.tokens.lock().unwrap_or_else(PoisonError::into_inner).add(issued, now_ms);
+            lock(&self.tokens).add(issued, now_ms);
         }
     }
 
     /// None: this member does not know it, or not any more.
     pub(super) fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         let now_ms = self.now_ms();
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).look_up(hash, index, now_ms)
+        lock(&self.tokens).look_up(hash, index, now_ms)
     }
 
     /// Milliseconds since this member started; never goes back.
@@ -280,23 +281,23 @@ impl Shared {
 
     /// A backup has asked for the log from here on, and counts as a follower for a while.
     pub(super) fn shipped(&self, from: LogIndex) {
-        *self.shipped.lock().unwrap_or_else(PoisonError::into_inner) = Some((from, self.now_ms()));
+        *lock(&self.shipped) = Some((from, self.now_ms()));
     }
 
     pub(super) fn needed_from(&self) -> Option<LogIndex> {
         let follower = Some(LogIndex(self.needed_from.load(Relaxed))).filter(|index| index.0 > 0);
-        let shipped = *self.shipped.lock().unwrap_or_else(PoisonError::into_inner);
+        let shipped = *lock(&self.shipped);
         let backup = shipped.filter(|(_, ms)| self.now_ms() < ms + SHIPPED_MS).map(|(from, _)| from);
         follower.into_iter().chain(backup).min()
     }
 
     /// From the raft thread, now and then.
     pub(super) fn set_progress(&self, progress: Option<Survey>) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *lock(&self.progress) = progress;
     }
 
     pub(super) fn progress(&self) -> Option<Survey> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).clone().filter(|_| self.leading())
+        lock(&self.progress).clone().filter(|_| self.leading())
     }
 
     pub(super) fn is_draining(&self) -> bool {
@@ -377,7 +378,7 @@ impl Shared {
     }
 
     fn read_waits(&self) -> MutexGuard<'_, Vec<ConfirmedReads>> {
-        self.read_waits.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.read_waits)
     }
 
     /// From the raft thread: these reads may be answered once their index is applied.
@@ -431,7 +432,7 @@ pub(super) struct Nudge {
 
 impl Nudges {
     fn lock(&self) -> MutexGuard<'_, Nudge> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn compacted(&self, revision: Revision) {

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::thread::lock;
 use crate::{types::MemberId, watch::HubStats};
 
 /// Upper bounds of the buckets, in microseconds: etcd's for its sync and commit histograms, 1 ms doubled 13 times.
@@ -113,13 +114,13 @@ pub struct Traffic {
 
 impl Traffic {
     pub(super) fn set_connected(&self, connected: bool) {
-        *self.connected_since.lock().unwrap_or_else(PoisonError::into_inner) = connected.then(Instant::now);
+        *lock(&self.connected_since) = connected.then(Instant::now);
     }
 
     /// For how long the member has been connected without a break; None: it is not.
     #[must_use]
     pub fn connected_for(&self) -> Option<Duration> {
-        self.connected_since.lock().unwrap_or_else(PoisonError::into_inner).map(|since| since.elapsed())
+        lock(&self.connected_since).map(|since| since.elapsed())
     }
 
     /// A ping came back.

@@ -33,6 +33,7 @@ use super::{
     raft_thread::{Event, MAX_MESSAGES},
     roster::{Roster, Rosters},
     stats::{Stats, Traffic},
+    thread::lock,
 };
 use crate::types::{LogIndex, MemberId};
 
@@ -132,7 +133,7 @@ impl Outbox {
     }
 
     fn queue(&self, lane: Lane) -> MutexGuard<'_, LaneQueue> {
-        self.lane(lane).queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lane(lane).queue)
     }
 
     /// From now on the lane takes messages: there is a connection that carries them.
@@ -226,11 +227,11 @@ impl<End> Pipes<End> {
     }
 
     fn give_back(&self, receiver: mpsc::Receiver<End>) {
-        *self.take.lock().unwrap_or_else(PoisonError::into_inner) = Some(receiver);
+        *lock(&self.take) = Some(receiver);
     }
 
     fn taker(&self) -> Option<mpsc::Receiver<End>> {
-        self.take.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.take).take()
     }
 }
 

@@ -169,12 +169,11 @@ impl<Io: LogIo> Core<Io> {
             let least = raft.election_timeout();
             let mut rest = self.rng.random_range(0..least);
             // If the first election behind a leader that is gone is split, the second one does not wait for a whole timeout either.
-            if raft.state != StateRole::PreCandidate
-                && std::mem::take(&mut self.hurried)
-                && raft.state == StateRole::Candidate
-            {
+            if self.hurried && raft.state == StateRole::Candidate {
                 (raft.election_elapsed, rest) = (least, least / 5 + rest / 4 + 1);
             }
+            // Asking for pre-votes is not yet that first election.
+            self.hurried &= raft.state == StateRole::PreCandidate;
             raft.set_randomized_election_timeout(stands_at(least, rest, least));
         }
     }

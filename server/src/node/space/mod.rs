@@ -34,6 +34,8 @@ use std::{
 
 use floors::Floors;
 
+use super::thread::lock;
+
 pub(super) use ballast::Ballast;
 
 /// How often it is looked: four times within the second in which an alarm is to be raised. At 500 MB/s a disk loses 125 MB
@@ -71,13 +73,13 @@ impl SpaceFacts {
     }
 
     pub(super) fn stop(&self) {
-        *self.stop.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.stop) = true;
         self.stopped.notify_all();
     }
 
     /// Whether to stop, after a while.
     fn wait(&self) -> bool {
-        let stop = self.stop.lock().unwrap_or_else(PoisonError::into_inner);
+        let stop = lock(&self.stop);
         let waited = self.stopped.wait_timeout_while(stop, LOOK, |stop| !*stop);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
