@@ -67,12 +67,13 @@ pub use url::{Endpoint, Url};
 pub use value::{boolean, duration};
 
 use addresses::Addresses;
+use clap::ValueEnum;
 use flags::{Flag, Standing};
 use gates::Gates;
 use parse::Given;
 
 /// Who speaks HTTP/2 with clients. Both serve the same handlers under the same limits (`docs/decisions/036-own-http2.md`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Http2 {
     /// Ours.
     Own,
@@ -330,7 +331,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         max_txn_ops: values.size("max-txn-ops")?,
         max_request_bytes: request_bytes(&values)?,
         max_concurrent_streams: streams(&values),
-        http2: if values.text("http2") == "hyper" { Http2::Hyper } else { Http2::Own },
+        http2: Http2::from_str(&values.text("http2"), false).expect("the flag has the same choices"),
         keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
         keepalive_interval: Some(values.duration("grpc-keepalive-interval")).filter(|time| !time.is_zero()),
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),

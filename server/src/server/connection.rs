@@ -189,15 +189,20 @@ where
         Box::pin(call(request))
     };
     // hyper's are boxed, or every connection would be as large as the largest of the three.
-    match (is_http2, settings.http2) {
-        (true, Http2::Own) => speak_http2(stream, call, settings, ending).await,
-        (true, Http2::Hyper) => Box::pin(speak_http2_by_hyper(stream, call, settings, ending)).await,
-        (false, _) => Box::pin(speak_http1(stream, call, settings, ending)).await,
+    if !is_http2 {
+        return Box::pin(speak_http1(stream, call, settings, ending)).await;
+    }
+    let calls = UnderWay::default();
+    let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
+    match settings.http2 {
+        Http2::Own => speak_http2(stream, calls, call, settings, ending).await,
+        Http2::Hyper => Box::pin(speak_http2_by_hyper(stream, calls, call, settings, ending)).await,
     }
 }
 
 async fn speak_http2<S, R>(
-    stream: Resumed<S>,
+    stream: Watched<Resumed<S>>,
+    calls: UnderWay,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
     ending: Ending,
@@ -206,8 +211,6 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
     R: Future<Output = Response<Body>> + Unpin,
 {
-    let calls = UnderWay::default();
-    let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
     let limits = conclave_http2::Limits {
         streams: settings.max_concurrent_streams,
         header_bytes: settings.header_bytes,
@@ -223,7 +226,8 @@ where
 }
 
 async fn speak_http2_by_hyper<S, R>(
-    stream: Resumed<S>,
+    stream: Watched<Resumed<S>>,
+    calls: UnderWay,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
     ending: Ending,
@@ -232,8 +236,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Future<Output = Response<Body>> + 'static,
 {
-    let calls = UnderWay::default();
-    let stream = Gathered::new(Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone()));
+    let stream = Gathered::new(stream);
     let mut builder = http2::Builder::new(LocalExecutor(calls));
     builder
         .timer(TokioTimer::new())
