@@ -72,7 +72,7 @@ changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup, sna
 	@scripts/measure.sh changes
 
 leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it
-	@scripts/measure.sh leases --check
+	@scripts/measure.sh leases
 
 availability: ## Members killed, moved, cut off, with a slow disk, under storms: what clients feel of each, beside what they may feel
 	@scripts/measure.sh availability

@@ -23,6 +23,7 @@ mod failover;
 mod flame;
 mod floors;
 mod guarded;
+pub mod leases;
 pub mod locks;
 mod many;
 mod one;

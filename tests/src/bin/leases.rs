@@ -1,216 +1,46 @@
-//! Many leases that run out at once: how soon all of them are gone, and whether puts feel it.
-//!
-//! `leases --leases 100000` grants leases with a key each, restarts the member, so that all deadlines are the same, and
-//! puts at a fixed rate before and while they run out. Latencies are counted from when a put was *due*, so that a stall is
-//! counted in full. Prints what it saw as JSON; with `--check` it fails above the bounds that are promised.
+//! `make leases`: what clients feel of many leases that run out at once.
 
-use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicI64, Ordering::SeqCst},
-    },
-    time::{Duration, Instant},
-};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
-use conclave_proto::etcdserverpb as pb;
-use conclave_tests::{
-    client::Client,
-    process::{Kind, Options, Server, free_ports},
+use conclave_tests::bench::{
+    self,
+    leases::{Plan, markdown, run},
 };
-use serde_json::json;
-use tokio::task::JoinSet;
 
-#[derive(Parser, Clone)]
-struct Plan {
+/// Until all are gone, from the first one on; and times the quiet 99th percentile.
+const MOST: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
+
+#[derive(Debug, Parser)]
+#[command(about = "Measures how soon leases that run out at once are gone, and puts meanwhile")]
+struct Args {
     #[arg(long, default_value_t = 100_000)]
     leases: i64,
     /// Seconds that each lives; more than granting them takes twice, or some are noted as half gone.
     #[arg(long, default_value_t = 60)]
     ttl: i64,
-    /// Puts per second.
+    /// Puts a second.
     #[arg(long, default_value_t = 500)]
     rate: u64,
-    /// Measure the real etcd instead.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Rounds of the real etcd, which takes three minutes for each.
+    #[arg(long, default_value_t = 1)]
+    etcd_rounds: u32,
+    /// Where JSON and table go; nowhere if absent.
     #[arg(long)]
-    etcd: bool,
-    /// Fail above the bounds.
-    #[arg(long)]
-    check: bool,
+    out: Option<PathBuf>,
 }
-
-/// Requests under way while granting.
-const LOADERS: i64 = 128;
-/// All gone, from the first one on.
-const MOST_SECONDS: f64 = 3.0;
-/// Of the quiet 99th percentile.
-const MOST_RATIO: f64 = 1.5;
-/// A quiet stretch long enough for a 99th percentile of a few thousand puts.
-const QUIET: Duration = Duration::from_secs(10);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let plan = Plan::parse();
-    let kind = if plan.etcd { Kind::Etcd } else { Kind::Conclave };
-    let folder = tempfile::tempdir()?;
-    let data_dir = Some(folder.path().join("data"));
-    let options = Options { data_dir, addresses: Some(free_ports()?), ..Options::default() };
-    let mut server = Server::start(kind, &options)?;
-    let began = Instant::now();
-    grant(&Client::connect(&server.url()).await?, &plan).await?;
-    let granting = began.elapsed();
-    ensure!(granting.as_secs() < plan.ttl.unsigned_abs() / 2, "granting took {granting:?}: give a longer --ttl");
-    server.stop()?;
-    let server = Server::start(kind, &options)?;
-    let client = Client::connect(&server.url()).await?;
-    ensure!(left(&client).await? == plan.leases, "leases are gone already");
-
-    // The first stretch is that of a member that has just started, whose caches are cold.
-    let mut quiet = Latencies::default();
-    for _ in 0..2 {
-        let puts = Puts::start(&client, plan.rate);
-        tokio::time::sleep_until((Instant::now() + QUIET).into()).await;
-        quiet = puts.stop().await?;
-    }
-    // Nothing is measured until shortly before: a stretch of the same length, with the same puts.
-    let busy = loop {
-        let puts = Puts::start(&client, plan.rate);
-        let (first, gone) = watch(&client, plan.leases, QUIET).await?;
-        let puts = puts.stop().await?;
-        if let Some(gone) = gone {
-            break (first.context("what is gone began to go")?, gone, puts);
-        }
-    };
-    let (first, gone, puts) = busy;
-    let took = (gone - first).as_secs_f64();
-    let during = puts.during(first, gone);
-    let (quiet_p99, busy_p99) = (quiet.p99(), during.p99());
-    let ratio = busy_p99.as_secs_f64() / quiet_p99.as_secs_f64();
-    let seen = json!({
-        "server": kind.name(), "leases": plan.leases, "granting_s": granting.as_secs_f64(), "all_gone_s": took,
-        "puts_quiet": quiet.0.len(), "puts_meanwhile": during.0.len(),
-        "quiet_p99_ms": quiet_p99.as_secs_f64() * 1e3, "meanwhile_p99_ms": busy_p99.as_secs_f64() * 1e3,
-        "meanwhile_max_ms": during.max().as_secs_f64() * 1e3, "ratio": ratio,
-    });
-    println!("{seen:#}");
-    ensure!(!plan.check || (took <= MOST_SECONDS && ratio <= MOST_RATIO), "above its bounds");
+    let Args { leases, ttl, rate, rounds, etcd_rounds, out } = Args::parse();
+    bench::must_be_measurable()?;
+    let result = run(&Plan { leases, ttl, rate, rounds, etcd_rounds }).await?;
+    println!("{}", markdown(&result));
+    out.iter().try_for_each(|folder| bench::write(&result, &markdown(&result), folder, "leases"))?;
+    let ours = &result["servers"][0];
+    ensure!(MOST.iter().all(|(field, most)| ours[field].as_f64().is_some_and(|is| is <= *most)), "above {MOST:?}");
     Ok(())
-}
-
-async fn grant(client: &Client, plan: &Plan) -> Result<()> {
-    let next = Arc::new(AtomicI64::new(1));
-    let mut tasks = JoinSet::new();
-    for _ in 0..LOADERS {
-        let (mut client, next, plan) = (client.clone(), Arc::clone(&next), plan.clone());
-        tasks.spawn(async move {
-            loop {
-                let id = next.fetch_add(1, SeqCst);
-                if id > plan.leases {
-                    return Ok::<_, anyhow::Error>(());
-                }
-                client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: plan.ttl }).await?;
-                let (key, value) = (format!("leased/{id:08}").into(), "held".into());
-                client.kv.put(pb::PutRequest { key, value, lease: id, ..Default::default() }).await?;
-            }
-        });
-    }
-    while let Some(done) = tasks.join_next().await {
-        done??;
-    }
-    Ok(())
-}
-
-/// Whether the lease is there.
-async fn is_there(client: &Client, id: i64) -> Result<bool> {
-    let request = pb::RangeRequest { key: format!("leased/{id:08}").into(), ..Default::default() };
-    Ok(client.kv.clone().range(request).await?.into_inner().count > 0)
-}
-
-async fn left(client: &Client) -> Result<i64> {
-    let range =
-        pb::RangeRequest { key: "leased/".into(), range_end: "leased0".into(), count_only: true, ..Default::default() };
-    Ok(client.kv.clone().range(range).await?.into_inner().count)
-}
-
-/// When the first lease was seen gone, and all of them, if that is within the time. All run out at the same moment and go in the
-/// order of their ids, so it is enough to look for one: to count those that are left is work for the server that would be measured
-/// with the rest.
-async fn watch(client: &Client, all: i64, time: Duration) -> Result<(Option<Instant>, Option<Instant>)> {
-    let (until, mut first) = (Instant::now() + time, None);
-    let mut looks = tokio::time::interval(Duration::from_millis(20));
-    loop {
-        looks.tick().await;
-        let before = Instant::now();
-        if first.is_none() && !is_there(client, 1).await? {
-            first = Some(before);
-        }
-        if first.is_some() && !is_there(client, all).await? && left(client).await? == 0 {
-            return Ok((first, Some(Instant::now())));
-        }
-        // Once they go, it is waited for the end.
-        if first.is_none() && before > until {
-            return Ok((None, None));
-        }
-    }
-}
-
-/// When each put was due, and how long after that it was answered.
-#[derive(Clone, Debug, Default)]
-struct Latencies(Vec<(Instant, Duration)>);
-
-impl Latencies {
-    fn p99(&self) -> Duration {
-        let mut sorted: Vec<_> = self.0.iter().map(|(_, took)| *took).collect();
-        sorted.sort_unstable();
-        sorted.get(sorted.len() * 99 / 100).copied().unwrap_or_default()
-    }
-
-    fn max(&self) -> Duration {
-        self.0.iter().map(|(_, took)| *took).max().unwrap_or_default()
-    }
-
-    fn during(&self, from: Instant, to: Instant) -> Self {
-        Self(self.0.iter().filter(|(due, _)| (from..to).contains(due)).copied().collect())
-    }
-}
-
-struct Puts {
-    stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Latencies>>,
-    task: tokio::task::JoinHandle<Result<()>>,
-}
-
-impl Puts {
-    /// One when each is due, however many are under way.
-    fn start(client: &Client, rate: u64) -> Self {
-        let (stop, seen) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Latencies>>::default());
-        let (stopping, noting, client) = (Arc::clone(&stop), Arc::clone(&seen), client.clone());
-        let task = tokio::spawn(async move {
-            let mut clock = tokio::time::interval(Duration::from_secs(1) / u32::try_from(rate)?);
-            let (mut tasks, mut n) = (JoinSet::new(), 0_u64);
-            while !stopping.load(SeqCst) {
-                let due = clock.tick().await.into_std();
-                n += 1;
-                let (mut client, noting) = (client.clone(), Arc::clone(&noting));
-                tasks.spawn(async move {
-                    let (key, value) = (format!("put/{}", n % 1_000).into(), vec![b'v'; 256].into());
-                    client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
-                    noting.lock().expect("nobody panics with it").0.push((due, due.elapsed()));
-                    Ok::<_, tonic::Status>(())
-                });
-            }
-            while let Some(done) = tasks.join_next().await {
-                done??;
-            }
-            Ok(())
-        });
-        Self { stop, seen, task }
-    }
-
-    async fn stop(self) -> Result<Latencies> {
-        self.stop.store(true, SeqCst);
-        self.task.await??;
-        Ok(std::mem::take(&mut *self.seen.lock().expect("nobody panics with it")))
-    }
 }
