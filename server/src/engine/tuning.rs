@@ -96,14 +96,13 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings
 }
 
-/// A put of 1 KiB over an old value fills `log` (both values) twice as fast as `cur`; each share is what the measured
-/// 16, 64, 32 and 8 MB come to when the sum, with one set being written out, is 96 MB; the default scales them down.
+/// A put of 1 KiB over an old value fills `log` (both values) twice as fast as `cur`. The first family that is full has all of them
+/// flushed, so none that a load can fill fast is small: 100,000 leases that ended took five flushes. The sum is bounded by the store.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
         Family::Log => 3,
-        Family::Cur | Family::Idx => 6,
-        Family::Gone => 12,
-        _ => 48,
+        Family::Cur | Family::Idx | Family::Gone | Family::Leases | Family::LeaseKeys | Family::Meta => 6,
+        Family::Count | Family::Requests | Family::Auth | Family::Members => 48,
     };
     (options.memtable_bytes / part).max(SMALLEST_MEMTABLE)
 }

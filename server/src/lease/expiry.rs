@@ -12,8 +12,9 @@ use crate::{
 /// on the way to the log. etcd waits as long.
 pub(super) const RETRY_MS: u64 = 3_000;
 
-/// Leases that were handed out and whose end was not seen yet: those of two commands, so that the log has one while the other is applied.
-const MAX_HANDED_OUT: usize = 64;
+/// While so many leases were handed out and their end was not seen, no others are. With a second command in the log while the first is
+/// applied no thread would ever sleep, and a write would wait for the scheduler's next tick.
+pub(super) const FEW_HANDED_OUT: usize = 20;
 
 /// What is left of a lease is noted once half of it went by since its last renewal, and each time that as much went by
 /// again. A client that lives renews after a third, so its leases cost nothing. Not more often than each second, which is
@@ -226,12 +227,12 @@ impl Expiry {
     }
 
     /// At most `max` leases that ran out and were not handed out within the last [`RETRY_MS`], oldest first, each with
-    /// the log index of its grant; fewer while as many as [`MAX_HANDED_OUT`] are on their way.
+    /// the log index of its grant; no new ones while [`FEW_HANDED_OUT`] or more are on their way.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let mut taken = Vec::new();
+        let (mut taken, is_free) = (Vec::new(), deadlines.again.len() < FEW_HANDED_OUT);
         while taken.len() < max
-            && let Some((due, id)) = deadlines.next()
+            && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
         {
             let lease = deadlines.leases[&id];
@@ -289,8 +290,8 @@ impl Deadlines {
 
     /// The lease to hand out next. One that was handed out before has its place among those on their way already, so what
     /// was lost there comes again however many wait.
-    fn next(&self) -> Option<(u64, LeaseId)> {
-        let waits = self.due.first().filter(|_| self.again.len() < MAX_HANDED_OUT);
+    fn next(&self, is_free: bool) -> Option<(u64, LeaseId)> {
+        let waits = self.due.first().filter(|_| is_free);
         [waits, self.again.first()].into_iter().flatten().min().copied()
     }
 

@@ -157,14 +157,13 @@ fn few_are_on_their_way() {
     expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
     assert_eq!(expiry.take_expired(4_999, usize::MAX), []);
     let first = expiry.take_expired(5_000, 50);
-    assert_eq!((first.len(), expiry.take_expired(5_000, 50).len()), (50, 14), "no more until some are revoked");
-    assert_eq!(expiry.take_expired(5_010, 50), []);
+    assert_eq!((first.len(), expiry.take_expired(5_010, 50).len()), (50, 0), "no more until they are revoked");
     first.iter().for_each(|(id, _)| expiry.revoked(*id));
-    assert_eq!(expiry.take_expired(5_020, usize::MAX).len(), 50);
+    // A few that are lost hold nobody up.
+    let lost = [expiry.take_expired(5_020, 19), expiry.take_expired(5_020, 45)].concat();
+    assert_eq!(lost.len(), 64);
     // What was lost on the way comes again, whatever is on its way.
-    let all: Vec<_> = first.iter().map(|(id, _)| *id).collect();
-    let again = expiry.take_expired(5_020 + RETRY_MS, usize::MAX);
-    assert!(again.len() == 64 && again.iter().all(|(id, _)| !all.contains(id)));
+    assert_eq!(expiry.take_expired(5_020 + RETRY_MS, usize::MAX), lost);
     assert_eq!(expiry.list().len(), 1_950, "handed out is not forgotten");
 }
 

@@ -11,15 +11,12 @@ use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire,
 use super::{asks::fresh_ms, thread::lock};
 use crate::{
     error::Error,
-    lease::{self, Expiry, Note},
+    lease::{self, Backlog, Expiry, Note},
     mvcc::ReadView,
     state::LeaseEffect,
     types::{LeaseId, LogIndex, Term},
 };
 
-/// Leases that ran out, of one look. A write waits for those in front of it: with 128 its p99 was half as long again, and with 16 all of
-/// 100,000 took nearly twice as long to go (`leases`).
-const MAX_EXPIRED_A_LOOK: usize = 32;
 /// Notes of one look for which clients wait: one entry of about 10 KiB.
 const MAX_AWAITED_A_LOOK: usize = 500;
 /// Those that nobody waits for, 5,000 a second: writes would wait behind more, and a lease that is noted later only lives longer under the
@@ -34,6 +31,7 @@ fn left(note: Note) -> LeaseLeft {
 #[derive(Debug, Default)]
 struct Inner {
     expiry: Expiry,
+    backlog: Backlog,
     term: Option<Term>,
 }
 
@@ -70,7 +68,7 @@ impl Keeper {
     pub fn demote(&self) {
         let mut inner = self.lock();
         inner.expiry.demote();
-        inner.term = None;
+        (inner.backlog, inner.term) = (Backlog::default(), None);
     }
 
     /// From apply, in order. True: some were revoked, and more have run out.
@@ -108,13 +106,13 @@ impl Keeper {
     /// A command that ends what ran out, and one that notes what is left of leases; bounded, the rest comes with the next
     /// look.
     pub fn due(&self, term: Term, now_ms: u64) -> Vec<command::Kind> {
-        let due = self.with(term, |expiry| {
-            (
-                expiry.take_expired(now_ms, MAX_EXPIRED_A_LOOK),
-                expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK),
-            )
-        });
-        let (expired, notes) = due.unwrap_or_default();
+        let Inner { expiry, backlog, term: own } = &mut *self.lock();
+        if *own != Some(term) {
+            return Vec::new();
+        }
+        let expired = expiry.take_expired(now_ms, backlog.piece(now_ms));
+        backlog.took(expired.len(), expiry.next_due_ms().is_some_and(|due| due <= now_ms), now_ms);
+        let notes = expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK);
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
         let expired = (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }));
