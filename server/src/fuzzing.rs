@@ -5,7 +5,7 @@
 //! seeing more of it. It says what must hold and fails by panicking; checksums that guard against accidents are made good
 //! first where they would hide the rest. All of it exists for tests and under the feature `fuzzing`, which no release has.
 
-use crate::{api, auth, config, discovery, engine, gateway, mvcc, node, peer, snapshot, state, tls, watch};
+use crate::{api, auth, config, discovery, engine, etcd_file, gateway, mvcc, node, peer, snapshot, state, tls, watch};
 
 type Target = (&'static str, fn(&[u8]));
 
@@ -16,6 +16,7 @@ pub const TARGETS: &[Target] = &[
     ("commands", state::fuzzing::commands),
     ("config", config::fuzzing::config),
     ("dns", discovery::fuzzing::dns),
+    ("etcd_file", etcd_file::fuzzing::file),
     ("frames", peer::fuzzing::frames),
     ("gateway", gateway::fuzzing::gateway),
     ("http2", conclave_http2::fuzzing::frames),

@@ -54,9 +54,9 @@ pub struct Export {
 
 impl Export {
     /// Reads all of the view once, to learn how long the file will be. `point`: where the view stands. Its history must be
-    /// kept from being dropped for as long as this lives.
+    /// kept from being dropped for as long as this lives. `progress` is told the bytes of each version of a key.
     #[must_use]
-    pub fn measure(view: View, point: Point) -> Self {
+    pub fn measure(view: View, point: Point, progress: &mut dyn FnMut(usize)) -> Self {
         let export = Self { view, point, bytes: 0 };
         let mut sizes = [Size::default(); TABLES.len() + 1];
         let [keys, tables @ ..] = &mut sizes;
@@ -65,6 +65,7 @@ impl Export {
         }
         export.keys(Order::Any, &mut |key, value| {
             keys.add(&key, &value);
+            progress(key.len() + value.len());
             ControlFlow::Continue(())
         });
         Self { bytes: Size::of_file(&sizes), ..export }

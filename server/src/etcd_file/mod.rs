@@ -22,6 +22,8 @@ mod schema;
 mod export;
 mod import;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;

@@ -8,31 +8,17 @@ use conclave_proto::{
 };
 
 use super::{
-    bolt::{Reader, Size, Writer},
+    bolt::Reader,
+    fuzzing::{bolt, export, import},
     *,
 };
 use crate::{
     auth,
     engine::Engine,
     lease, mvcc, quotas,
-    state::{Committed, Point, State},
+    state::{Committed, State},
     types::{LeaseId, LogIndex, Revision, Term},
 };
-
-type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
-
-fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
-    let mut sizes = vec![Size::default(); buckets.len()];
-    for (size, (_, records)) in sizes.iter_mut().zip(buckets) {
-        records.iter().for_each(|(key, value)| size.add(key, value));
-    }
-    let mut writer = Writer::begin(Vec::new(), Size::of_file(&sizes)).unwrap();
-    for (name, records) in buckets {
-        records.iter().for_each(|(key, value)| writer.add(key.clone(), value.clone()).unwrap());
-        writer.close_bucket(name).unwrap();
-    }
-    writer.finish().unwrap()
-}
 
 /// With leaves that waste the most, and so many that branches are written early.
 #[test]
@@ -70,16 +56,10 @@ fn lived() -> (Engine, Vec<u8>) {
         let entry = entry::Entry { header: None, command: Some(entry::Command { kind: Some(kind) }) };
         Committed { index: LogIndex(index), term: Term(1), entry: Some(entry), membership: false }
     });
-    let (engine, mut file) = (Engine::memory(), Vec::new());
+    let engine = Engine::memory();
     assert!(State::open(engine.clone()).apply(entries.collect()).unwrap().iter().all(|one| one.reply.is_ok()));
-    Export::measure(engine.view(), Point::of_view(&engine.view()).unwrap()).write(&mut file).unwrap();
+    let file = export(&engine);
     (engine, file)
-}
-
-fn import(file: &[u8], bare: bool) -> Result<Engine, Unfit> {
-    let (mut file, engine) = (EtcdFile::open(Cursor::new(file), bare)?, Engine::memory());
-    file.check(&mut |_| {})?;
-    file.load(&engine, &mut |_| {}).map(|()| engine)
 }
 
 #[test]

@@ -120,7 +120,7 @@ impl State {
     /// As etcd's file; `point` is [`State::point`].
     #[must_use]
     pub fn export(&self, point: Point) -> Export {
-        Export::measure(self.0.view(), point)
+        Export::measure(self.0.view(), point, &mut |_| {})
     }
 
     /// Hands the records of a family to `each`, in order, until it says that it has enough.

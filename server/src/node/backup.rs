@@ -22,16 +22,24 @@ use crate::{
     types::Revision,
 };
 
-/// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. While clients write
-/// it has a fifth of the time; 1 GiB is still saved within a minute (`make changes`).
-const REST: f32 = 4.0;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
     /// A saved archive (`snapshot`).
     Archive,
     /// etcd's file (`etcd_file`).
     Etcd,
+}
+
+impl BackupFormat {
+    /// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. So while clients
+    /// write it rests so many times as long as it works: as much as still saves 1 GiB within a minute (`make changes`).
+    fn rest(self) -> f32 {
+        match self {
+            Self::Archive => 5.0,
+            // The state is read twice for it.
+            Self::Etcd => 3.0,
+        }
+    }
 }
 
 /// The state as it was published at one moment. Dropping it ends the work.
@@ -47,7 +55,8 @@ impl Backup {
         let (view, point, pin) = shared.archives.backup(&shared.published)?;
         let (to, pieces) = mpsc::channel(1);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let outlet = Outlet { to, left: estimate, pace: Pace::new(REST), writes: Writes::behind(point.index), shared };
+        let (pace, writes) = (Pace::new(format.rest()), Writes::behind(point.index));
+        let outlet = Outlet { to, left: estimate, pace, writes, shared };
         let work = move || {
             let _pin = pin;
             match format {
@@ -81,16 +90,28 @@ impl Outlet {
         self.send(saving.end().into())
     }
 
-    fn etcd(self, view: View, point: Point) -> io::Result<()> {
-        let export = Export::measure(view, point);
+    fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
+        let mut read = 0;
+        let export = Export::measure(view, point, &mut |bytes| {
+            read += bytes;
+            if read >= CHUNK_BYTES {
+                read = 0;
+                self.rest();
+            }
+        });
         export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, Self { left: export.bytes(), ..self }))
     }
 
     fn send(&mut self, piece: Bytes) -> io::Result<()> {
         self.left = self.left.saturating_sub(piece.len() as u64);
         self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        self.pace.rest(self.writes.have_ceased(self.shared.applied(), Instant::now()));
+        self.rest();
         Ok(())
+    }
+
+    /// Not when the reader is gone: this holds the place of another backup until it ends.
+    fn rest(&mut self) {
+        self.pace.rest(self.writes.have_ceased(self.shared.applied(), Instant::now()) || self.to.is_closed());
     }
 }
 
