@@ -17,8 +17,8 @@ case $program in
 esac
 [ $# -gt 0 ] || set -- --out docs/benchmarks
 case $program in
-  # Their load comes from the generator in Go, so the build that the tests have will do.
-  bench | profile | changes) exec cargo run --locked --bin "$program" -- "$@" ;;
+  # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
+  bench | profile | changes | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()

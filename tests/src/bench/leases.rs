@@ -71,7 +71,7 @@ pub fn markdown(result: &Value) -> String {
         "# Leases that run out at once\n\nOne member, commit {commit}, {machine}. {} leases with a key each have the same deadline. \
          {} puts a second arrive (open loop): for {} s while all is quiet, and from when the first lease is gone until the last one \
          is. Medians of the rounds.\n\n\
-         | server | all gone, s | each | quiet p99, ms | p99 meanwhile, ms | ratio | each |\n|---|--:|---|--:|--:|--:|---|\n",
+         | server | all gone, s | each | quiet p99, ms | p99 meanwhile, ms | ratio | each | puts that failed |\n|---|--:|---|--:|--:|--:|---|--:|\n",
         result["leases"],
         result["rate"],
         QUIET.as_secs(),
@@ -82,11 +82,13 @@ pub fn markdown(result: &Value) -> String {
             let figures = rounds.iter().map(|round| format!("{:.2}", round[field].as_f64().unwrap_or(f64::NAN)));
             figures.collect::<Vec<_>>().join(", ")
         };
-        let [took, quiet, busy, ratio] =
-            ["all_gone_s", "quiet_p99_ms", "meanwhile_p99_ms", "ratio"].map(|field| median(rounds, field));
+        let [took, quiet, busy, ratio, failed] =
+            ["all_gone_s", "quiet_p99_ms", "meanwhile_p99_ms", "ratio", "failed"].map(|field| median(rounds, field));
         let (name, times, ratios) = (server["server"].as_str().unwrap_or_default(), each("all_gone_s"), each("ratio"));
-        let _ =
-            writeln!(out, "| {name} | **{took:.2}** | {times} | {quiet:.2} | {busy:.2} | **{ratio:.2}** | {ratios} |");
+        let _ = writeln!(
+            out,
+            "| {name} | **{took:.2}** | {times} | {quiet:.2} | {busy:.2} | **{ratio:.2}** | {ratios} | {failed} |"
+        );
     }
     out
 }
@@ -123,13 +125,14 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
     };
     let (first, gone, puts) = busy;
     let took = (gone - first).as_secs_f64();
-    let during = puts.during(first, gone);
+    let (during, failed) = (puts.during(first, gone), quiet.failed() + puts.failed());
+    ensure!(failed == 0 || kind == Kind::Etcd, "{failed} puts failed");
     let (quiet_p99, busy_p99) = (quiet.p99(), during.p99());
     let ratio = busy_p99.as_secs_f64() / quiet_p99.as_secs_f64();
     Ok(json!({
         "granting_s": granting.as_secs_f64(), "all_gone_s": took, "puts_quiet": quiet.0.len(), "puts_meanwhile": during.0.len(),
         "quiet_p99_ms": quiet_p99.as_secs_f64() * 1e3, "meanwhile_p99_ms": busy_p99.as_secs_f64() * 1e3,
-        "meanwhile_max_ms": during.max().as_secs_f64() * 1e3, "ratio": ratio,
+        "meanwhile_max_ms": during.max().as_secs_f64() * 1e3, "ratio": ratio, "failed": failed,
     }))
 }
 
@@ -158,7 +161,8 @@ async fn grant(client: &Client, plan: &Plan) -> Result<()> {
 
 /// Whether the lease is there.
 async fn is_there(client: &Client, id: i64) -> Result<bool> {
-    let request = pb::RangeRequest { key: format!("leased/{id:08}").into(), ..Default::default() };
+    // The member is alone; and etcd would answer a linearizable read when it has applied all that waits.
+    let request = pb::RangeRequest { key: format!("leased/{id:08}").into(), serializable: true, ..Default::default() };
     Ok(client.kv.clone().range(request).await?.into_inner().count > 0)
 }
 
@@ -190,23 +194,27 @@ async fn watch(client: &Client, all: i64, time: Duration) -> Result<(Option<Inst
     }
 }
 
-/// When each put was due, and how long after that it was answered.
+/// When each put was due, how long after that it was answered, and whether by an error: etcd refuses writes when it applies too far behind.
 #[derive(Clone, Debug, Default)]
-struct Latencies(Vec<(Instant, Duration)>);
+struct Latencies(Vec<(Instant, Duration, bool)>);
 
 impl Latencies {
     fn p99(&self) -> Duration {
-        let mut sorted: Vec<_> = self.0.iter().map(|(_, took)| *took).collect();
+        let mut sorted: Vec<_> = self.0.iter().map(|(_, took, _)| *took).collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() * 99 / 100).copied().unwrap_or_default()
     }
 
     fn max(&self) -> Duration {
-        self.0.iter().map(|(_, took)| *took).max().unwrap_or_default()
+        self.0.iter().map(|(_, took, _)| *took).max().unwrap_or_default()
+    }
+
+    fn failed(&self) -> usize {
+        self.0.iter().filter(|(.., failed)| *failed).count()
     }
 
     fn during(&self, from: Instant, to: Instant) -> Self {
-        Self(self.0.iter().filter(|(due, _)| (from..to).contains(due)).copied().collect())
+        Self(self.0.iter().filter(|(due, ..)| (from..to).contains(due)).copied().collect())
     }
 }
 
@@ -230,13 +238,12 @@ impl Puts {
                 let (mut client, noting) = (client.clone(), Arc::clone(&noting));
                 tasks.spawn(async move {
                     let (key, value) = (format!("put/{}", n % 1_000).into(), vec![b'v'; 256].into());
-                    client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
-                    noting.lock().expect("nobody panics with it").0.push((due, due.elapsed()));
-                    Ok::<_, tonic::Status>(())
+                    let put = client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await;
+                    noting.lock().expect("nobody panics with it").0.push((due, due.elapsed(), put.is_err()));
                 });
             }
             while let Some(done) = tasks.join_next().await {
-                done??;
+                done?;
             }
             Ok(())
         });

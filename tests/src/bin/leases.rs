@@ -25,7 +25,7 @@ struct Args {
     rate: u64,
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Rounds of the real etcd, which takes three minutes for each.
+    /// Rounds of the real etcd, which takes three minutes or more for each.
     #[arg(long, default_value_t = 1)]
     etcd_rounds: u32,
     /// Where JSON and table go; nowhere if absent.
