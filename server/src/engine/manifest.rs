@@ -23,7 +23,8 @@ const LAST_TYPE: u8 = 4;
 pub(super) fn check(folder: &Path) -> Result<(), OpenError> {
     let Ok(current) = std::fs::read_to_string(folder.join("CURRENT")) else { return Ok(()) };
     let path = folder.join(current.trim_end());
-    let Ok(mut file) = File::open(&path) else { return Ok(()) };
+    // A `CURRENT` that is empty names the folder itself.
+    let Some(mut file) = File::open(&path).ok().filter(|_| path.is_file()) else { return Ok(()) };
     let mut unsound = None;
     for number in 0.. {
         let mut block = Vec::with_capacity(BLOCK);

@@ -157,6 +157,16 @@ fn a_manifest_with_a_type_of_a_recycled_log_is_refused() {
     assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("damaged")), "{error}");
 }
 
+/// It was taken for a disk that fails, which no other member's state mends.
+#[test]
+fn an_empty_name_of_the_manifest_is_damage() {
+    let folder = tempfile::tempdir().unwrap();
+    write_store(folder.path());
+    fs::write(folder.path().join("CURRENT"), "").unwrap();
+    let error = Engine::open(folder.path(), &small()).err().expect("nothing names the list of files");
+    assert!(matches!(&error, OpenError::Corrupt(_)), "{error}");
+}
+
 /// However a write of the list was cut short, the store opens with what was flushed before.
 #[test]
 fn a_manifest_that_was_cut_short_is_not_refused() {

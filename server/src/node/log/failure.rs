@@ -68,8 +68,8 @@ pub enum OpenError {
     #[error("raft log: {file} belongs to another member or to an earlier life of this one")]
     Foreign { file: String },
     #[error(
-        "raft log: the folder is empty although this member has already run. Restore the folder, or remove the member \
-         from its cluster and add it again under a new id"
+        "raft log: the folder has no file `hard-state` although this member has already run. Restore the folder, or \
+         remove the member from its cluster and add it again under a new id"
     )]
     Missing,
     #[error(
