@@ -84,6 +84,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "config",
             "discovery",
             "engine",
+            "etcd_file",
             "gateway",
             "mvcc",
             "node",
