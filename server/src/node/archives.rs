@@ -100,7 +100,7 @@ pub struct Outgoing {
 }
 
 /// While clients write, the disks are theirs for seven tenths of the time; the processors always are, for who sends and who receives
-/// give way (`thread::spawn_behind`). With this a newcomer that has 1 GiB to copy votes within the minute that it may take
+/// give way (`thread::spawn_behind`). With this a newcomer that has 1 GiB to copy votes after about a minute
 /// (`make changes`).
 const REST: f32 = 2.5;
 

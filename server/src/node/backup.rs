@@ -32,7 +32,7 @@ pub enum BackupFormat {
 
 impl BackupFormat {
     /// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. So while clients
-    /// write it rests so many times as long as it works: as much as still saves 1 GiB within a minute (`make changes`).
+    /// write it rests so many times as long as it works; with once as long their p99 was 1.8 times the quiet one (`make changes`).
     fn rest(self) -> f32 {
         match self {
             Self::Archive => 5.0,
