@@ -110,13 +110,13 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
     // The first stretch is that of a member that has just started, whose caches are cold.
     let mut quiet = Latencies::default();
     for _ in 0..2 {
-        let puts = Puts::start(&client, plan.rate);
+        let puts = Puts::start(&client, kind, plan.rate);
         tokio::time::sleep_until((Instant::now() + QUIET).into()).await;
         quiet = puts.stop().await?;
     }
     // Nothing is measured until shortly before: a stretch of the same length, with the same puts.
     let busy = loop {
-        let puts = Puts::start(&client, plan.rate);
+        let puts = Puts::start(&client, kind, plan.rate);
         let (first, gone) = watch(&client, plan.leases, QUIET).await?;
         let puts = puts.stop().await?;
         if let Some(gone) = gone {
@@ -126,7 +126,6 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
     let (first, gone, puts) = busy;
     let took = (gone - first).as_secs_f64();
     let (during, failed) = (puts.during(first, gone), quiet.failed() + puts.failed());
-    ensure!(failed == 0 || kind == Kind::Etcd, "{failed} puts failed");
     let (quiet_p99, busy_p99) = (quiet.p99(), during.p99());
     let ratio = busy_p99.as_secs_f64() / quiet_p99.as_secs_f64();
     Ok(json!({
@@ -225,8 +224,8 @@ struct Puts {
 }
 
 impl Puts {
-    /// One when each is due, however many are under way.
-    fn start(client: &Client, rate: u64) -> Self {
+    /// One when each is due, however many are under way. Only etcd may fail one.
+    fn start(client: &Client, kind: Kind, rate: u64) -> Self {
         let (stop, seen) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Latencies>>::default());
         let (stopping, noting, client) = (Arc::clone(&stop), Arc::clone(&seen), client.clone());
         let task = tokio::spawn(async move {
@@ -240,10 +239,11 @@ impl Puts {
                     let (key, value) = (format!("put/{}", n % 1_000).into(), vec![b'v'; 256].into());
                     let put = client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await;
                     noting.lock().expect("nobody panics with it").0.push((due, due.elapsed(), put.is_err()));
+                    if kind == Kind::Etcd { Ok(()) } else { put.map(drop) }
                 });
             }
             while let Some(done) = tasks.join_next().await {
-                done?;
+                done??;
             }
             Ok(())
         });
