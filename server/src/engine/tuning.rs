@@ -97,7 +97,7 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
 }
 
 /// A put of 1 KiB over an old value fills `log` (both values) twice as fast as `cur`. The first family that is full has all of them
-/// flushed, so none that a load can fill fast is small: 100,000 leases that ended took five flushes. The sum is bounded by the store.
+/// flushed, so those that ending leases fill are not small: 100,000 took five flushes. The sum is bounded by the store.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
         Family::Log => 3,

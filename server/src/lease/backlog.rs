@@ -15,19 +15,18 @@ const MOST: usize = 512;
 
 /// Since when leases have waited for their turn without a break, and how many have had it since.
 #[derive(Debug, Default)]
-pub struct Backlog(Option<(u64, u64)>);
+pub(super) struct Backlog(Option<(u64, u64)>);
 
 impl Backlog {
     /// Leases of the next command, at most.
-    #[must_use]
-    pub fn piece(&self, now_ms: u64) -> usize {
+    pub(super) fn piece(&self, now_ms: u64) -> usize {
         let owed = |(since, taken)| now_ms.saturating_sub(since).saturating_mul(A_MS).saturating_sub(taken);
         let more = usize::try_from(self.0.map_or(0, owed) / SPREAD).unwrap_or(MOST);
         FEW_HANDED_OUT.saturating_add(more).min(MOST)
     }
 
     /// So many were handed out; `more_wait` behind them.
-    pub fn took(&mut self, leases: usize, more_wait: bool, now_ms: u64) {
+    pub(super) fn took(&mut self, leases: usize, more_wait: bool, now_ms: u64) {
         let (since, taken) = self.0.unwrap_or((now_ms, 0));
         self.0 = more_wait.then_some((since, taken + leases as u64));
     }

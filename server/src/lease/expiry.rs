@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Grant, Standing};
+use super::{Grant, Standing, backlog::Backlog};
 use crate::{
     mutants::{self, Mutant},
     types::{LeaseId, LogIndex},
@@ -38,6 +38,7 @@ struct Deadlines {
     due: BTreeSet<(u64, LeaseId)>,
     /// When one that was handed out is handed out again.
     again: BTreeSet<(u64, LeaseId)>,
+    backlog: Backlog,
     /// When what is left of a lease may have to be noted; it may have been renewed since. One entry for each of `leases`.
     notes: BTreeSet<(u64, LeaseId)>,
     /// Leases whose holder waits for the log to say that all is left of them.
@@ -241,6 +242,22 @@ impl Expiry {
             taken.push((id, lease.granted));
         }
         taken
+    }
+
+    /// Those of the next command: [`Expiry::take_expired`], as many as keep the pace.
+    pub fn take_piece(&mut self, now_ms: u64) -> Vec<(LeaseId, LogIndex)> {
+        let taken = self.take_expired(now_ms, self.0.as_ref().map_or(0, |deadlines| deadlines.backlog.piece(now_ms)));
+        let more_wait = self.has_due(now_ms);
+        if let Some(deadlines) = &mut self.0 {
+            deadlines.backlog.took(taken.len(), more_wait, now_ms);
+        }
+        taken
+    }
+
+    /// Whether a lease waits to be handed out.
+    #[must_use]
+    pub fn has_due(&self, now_ms: u64) -> bool {
+        self.next_due_ms().is_some_and(|due| due <= now_ms)
     }
 
     /// At most `awaited` notes for which somebody waits, and `others` that are due.

@@ -13,7 +13,7 @@
 //!   back ([`Expiry::is_settled`]).
 //! - A lease outlives its time by little, also when leaders change: by half of it, or five minutes where that is less, and
 //!   an election timeout (`left_is_remembered`).
-//! - Leases that run out together do not hold up writes: few are on their way at a time (`few_are_on_their_way`, [`Backlog`]).
+//! - Leases that run out together do not hold up writes: few are on their way at a time (`few_are_on_their_way`, `backlog`).
 //! - An expiry is of one grant: a lease that was granted later under the same id outlives it (`state` script `leases`,
 //!   simulator with ids that are used again).
 //! - A lease that ran out is not renewed any more, though it is not revoked yet: a client that was told so must find its
@@ -37,7 +37,6 @@ mod table;
 mod tests;
 mod ttl;
 
-pub use backlog::Backlog;
 pub use expiry::{Expiry, Note};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

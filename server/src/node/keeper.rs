@@ -11,7 +11,7 @@ use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire,
 use super::{asks::fresh_ms, thread::lock};
 use crate::{
     error::Error,
-    lease::{self, Backlog, Expiry, Note},
+    lease::{self, Expiry, Note},
     mvcc::ReadView,
     state::LeaseEffect,
     types::{LeaseId, LogIndex, Term},
@@ -31,7 +31,6 @@ fn left(note: Note) -> LeaseLeft {
 #[derive(Debug, Default)]
 struct Inner {
     expiry: Expiry,
-    backlog: Backlog,
     term: Option<Term>,
 }
 
@@ -68,7 +67,7 @@ impl Keeper {
     pub fn demote(&self) {
         let mut inner = self.lock();
         inner.expiry.demote();
-        (inner.backlog, inner.term) = (Backlog::default(), None);
+        inner.term = None;
     }
 
     /// From apply, in order. True: some were revoked, and more have run out.
@@ -88,7 +87,7 @@ impl Keeper {
                 }
             }
         }
-        revoked && inner.expiry.next_due_ms().is_some_and(|due| due <= now_ms)
+        revoked && inner.expiry.has_due(now_ms)
     }
 
     /// Runs on the clockwork of the leader in `term`; anybody else has none.
@@ -106,13 +105,10 @@ impl Keeper {
     /// A command that ends what ran out, and one that notes what is left of leases; bounded, the rest comes with the next
     /// look.
     pub fn due(&self, term: Term, now_ms: u64) -> Vec<command::Kind> {
-        let Inner { expiry, backlog, term: own } = &mut *self.lock();
-        if *own != Some(term) {
-            return Vec::new();
-        }
-        let expired = expiry.take_expired(now_ms, backlog.piece(now_ms));
-        backlog.took(expired.len(), expiry.next_due_ms().is_some_and(|due| due <= now_ms), now_ms);
-        let notes = expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK);
+        let due = self.with(term, |expiry| {
+            (expiry.take_piece(now_ms), expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK))
+        });
+        let (expired, notes) = due.unwrap_or_default();
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
         let expired = (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }));
