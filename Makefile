@@ -20,7 +20,7 @@ cluster: ## Build and serve three members on 127.0.0.1:2379, 2389 and 2399, data
 build: ## Build all programs into release/ under CARGO_TARGET_DIR (default ./target)
 	@scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave
 
-test: ## Everything that a newcomer should see pass (a few minutes)
+test: ## Everything that a newcomer should see pass (some 20 minutes on two cores, and the build)
 	@scripts/test.sh
 
 verify: ## The long proofs: lint, licences, simulation, crash points, 100,000 operations against etcd
@@ -57,7 +57,7 @@ lab: ## A real Kubernetes of three nodes on this machine, and the operator's tri
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-bench: ## Against etcd 3.7.1, ZooKeeper and Consul, interleaved, then locks, changes and leases; writes docs/benchmarks (an hour)
+bench: ## Against etcd 3.7.1, ZooKeeper and Consul, interleaved, then locks, changes and leases; writes docs/benchmarks (well over an hour)
 	@scripts/measure.sh bench
 	@$(MAKE) --no-print-directory --keep-going locks changes leases
 
