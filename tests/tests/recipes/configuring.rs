@@ -29,6 +29,16 @@ async fn comes_to(config: &mut Config<Limits>, calls: u32) {
     }
 }
 
+/// Waits until an instance knows for how many a value is staged, which `changed` does not tell.
+async fn hears_of(config: &Config<Limits>, staged: Option<u8>) {
+    let heard = async {
+        while config.staged() != staged {
+            tokio::task::yield_now().await;
+        }
+    };
+    soon("the share of a staged value", heard).await;
+}
+
 #[track_caller]
 fn conflicts<T: Debug>(result: Result<T, Error>) {
     assert!(matches!(result, Err(Error::Conflict)), "{result:?}");
@@ -124,9 +134,7 @@ pub(crate) async fn some_have_the_next_value_before_others(store: Store) {
     let revision = store.client.get(format!("{}/next", store.name)).await.unwrap().unwrap().mod_revision;
     let mut have = 0;
     for instance in &mut instances {
-        while instance.staged() != Some(50) {
-            tokio::task::yield_now().await;
-        }
+        hears_of(instance, Some(50)).await;
         let current = instance.current();
         assert!(current.value.calls == 5 || current.revision == revision);
         have += u32::from(current.value.calls == 6);
@@ -144,8 +152,10 @@ pub(crate) async fn some_have_the_next_value_before_others(store: Store) {
     store.link.lose_answer();
     soon("the end", admin.finish(&admin.current())).await.unwrap();
     for instance in &mut instances {
+        // One in ten has the value before it hears that the value is for all.
         comes_to(instance, 6).await;
-        assert_eq!(instance.staged(), None);
+        hears_of(instance, None).await;
+        assert_eq!(instance.current().value.calls, 6);
     }
 }
 
