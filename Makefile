@@ -23,8 +23,8 @@ build: ## Build all programs into release/ under CARGO_TARGET_DIR (default ./tar
 test: ## Everything that a newcomer should see pass (some 20 minutes on two cores, and the build)
 	@scripts/test.sh
 
-verify: ## The long proofs: lint, licences, simulation, crash points, 100,000 operations against etcd
-	@scripts/verify.sh
+verify: ## The long proofs: lint, licences, simulation, crash points, 100,000 operations against etcd; ONLY="chaos power" for some
+	@scripts/verify.sh $(ONLY)
 
 sim: ## The simulator: SEED=17 replays one seed with its trace and its picture; otherwise a hundred fresh ones, or MINUTES=60
 	@scripts/sim.sh

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The long proofs. What this finds and `make test` does not is rare, and worth the wait.
+# Arguments name the proofs to run, in that order and without the lint; none means all.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-scripts/lint.sh
+[ $# != 0 ] || scripts/lint.sh
 . scripts/env.sh
 . scripts/env-oracle.sh
 
@@ -91,7 +92,13 @@ prove_packages() {
 }
 
 proofs=(dependencies long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages)
-for proof in $(shuf --echo "${proofs[@]}" --random-source=<(yes "$CONCLAVE_SEED")); do
+for proof in "$@"; do
+  if ! declare -F "prove_$proof" >/dev/null; then
+    echo "there is no proof \`$proof\`; there are: ${proofs[*]}" >&2
+    exit 2
+  fi
+done
+for proof in ${*:-$(shuf --echo "${proofs[@]}" --random-source=<(yes "$CONCLAVE_SEED"))}; do
   if [ "$(date +%s)" -ge "${CONCLAVE_VERIFY_UNTIL:-9999999999}" ]; then
     echo "no time left on this machine for: $proof"
     continue
