@@ -13,7 +13,7 @@ use super::{
     Api,
     frame::{self, Framed},
     metadata::Metadata,
-    range,
+    range::{self, Effort},
     status::Status,
 };
 use crate::{
@@ -103,9 +103,9 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
-    if is_short(&request, &view) {
-        let response = state::read_txn(api.handle.published(), &view, &request)?;
-        return Ok(frame::encode(&pb::TxnResponse { header, ..response }).into());
+    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request);
+    if let Some(response) = effort(&request, &view).at_once(&view, read) {
+        return Ok(frame::encode(&pb::TxnResponse { header, ..response? }).into());
     }
     let published = api.handle.published().clone();
     let make =
@@ -121,10 +121,14 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
     })
 }
 
-fn is_short(request: &pb::TxnRequest, view: &ReadView) -> bool {
+fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
     // A compare over a range looks at every key in it.
-    request.compare.iter().all(|compare| compare.range_end.is_empty())
-        && ranges(request).all(|range| state::query(range).is_ok_and(|query| range::is_short(&query, view)))
+    if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
+        return Effort::Long;
+    }
+    let efforts =
+        ranges(request).map(|range| state::query(range).map_or(Effort::Long, |query| Effort::of(&query, view)));
+    efforts.max().unwrap_or(Effort::Lookup)
 }
 
 /// etcd answers a `physical` compaction when the space is free. Here the compaction is complete, for every reader and

@@ -9,7 +9,7 @@
 //!   a stream handler runs only while flow control takes what it makes (`tests::framing::garbage`, `too_large`).
 //! - A reply of a linearizable call comes from a view taken after the call came in (`Handle::linearizable`).
 //! - A read that may be long never runs on a runtime: it goes to the bounded pool of [`readers`], and what comes of it has
-//!   bounded [`room`].
+//!   bounded [`room`]. So does a short one that meets a long run of deleted keys (process test `calm`).
 //! - While authentication is on, no call tells or does anything before the one door let it through ([`door`];
 //!   process test `auth_matrix`: every method, by users of all kinds).
 //! - A password runs no longer than it must: it is hashed on threads of its own, and no reply, log or entry holds it.

@@ -33,8 +33,10 @@ pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let view = api.reading(&metadata, request.serializable, &asked).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
-    if is_short(&query, &view) {
-        return read(api.handle.published(), &view, &query, &header)?.finish();
+    if let Some(reply) =
+        Effort::of(&query, &view).at_once(&view, |view| read(api.handle.published(), view, &query, &header))
+    {
+        return reply?.finish();
     }
     let published = api.handle.published().clone();
     make_long(api, move || read(&published, &view, &query, &header)?.finish()).await
@@ -55,16 +57,37 @@ pub(super) async fn make_long(
     made.await?
 }
 
-/// Whether a query is surely done in about the time that handing it to a thread would take.
-pub(super) fn is_short(query: &Query, view: &ReadView) -> bool {
-    let current = query.revision.0 == 0 || query.revision == view.position.revision;
-    let filtered = query.sort.is_some()
-        || [query.min_mod, query.max_mod, query.min_create, query.max_create].iter().any(|bound| bound.0 != 0);
-    match &query.range {
-        KeyRange::One(_) => true,
-        // At the current revision the count index answers; at a past one every key is looked at.
-        _ if !current || filtered => false,
-        _ => query.count_only || (1..=INLINE_LIMIT).contains(&query.limit),
+/// How long a read takes, beside the time that handing it to a thread would take.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Effort {
+    /// No longer.
+    Lookup,
+    /// No longer, unless many keys were deleted there lately: 100,000 of them take 20 ms to step over.
+    Scan,
+    Long,
+}
+
+impl Effort {
+    pub(super) fn of(query: &Query, view: &ReadView) -> Self {
+        let current = query.revision.0 == 0 || query.revision == view.position.revision;
+        let filtered = query.sort.is_some()
+            || [query.min_mod, query.max_mod, query.min_create, query.max_create].iter().any(|bound| bound.0 != 0);
+        let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
+        match &query.range {
+            KeyRange::One(_) => Self::Lookup,
+            // At the current revision the count index answers; at a past one every key is looked at.
+            _ if current && !filtered && few => Self::Scan,
+            _ => Self::Long,
+        }
+    }
+
+    /// Reads on the runtime. None: it is long, or has turned out to be, and is left to [`make_long`].
+    pub(super) fn at_once<T>(self, view: &ReadView, read: impl FnOnce(&ReadView) -> T) -> Option<T> {
+        match self {
+            Self::Lookup => Some(read(view)),
+            Self::Scan => view.view.hastily(|hasty| read(&ReadView { view: hasty, ..*view })),
+            Self::Long => None,
+        }
     }
 }
 

@@ -51,7 +51,13 @@ pub(crate) mod fuzzing;
 #[cfg(test)]
 mod tests;
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use bytes::Bytes;
 
@@ -142,6 +148,8 @@ pub struct View {
     recent: Arc<Recent>,
     /// It has at least so many of the batches that `recent` has counted.
     batches: u64,
+    /// Of a view that [`View::hastily`] lends: whether a scan has ended early.
+    gave_up: Option<Arc<AtomicBool>>,
 }
 
 enum Seen {
@@ -224,7 +232,7 @@ impl Engine {
             Store::Rocks(stores) => Seen::Rocks(stores.current().view()),
             Store::Memory(memory) => Seen::Memory(memory.view()),
         };
-        View { seen: Arc::new(seen), recent: Arc::clone(&self.recent), batches }
+        View { seen: Arc::new(seen), recent: Arc::clone(&self.recent), batches, gave_up: None }
     }
 
     /// Writes all of the batch or, after a crash, none of it. Not durable before a flush covers it.
@@ -362,6 +370,15 @@ impl From<MemoryEngine> for Engine {
 }
 
 impl View {
+    /// Reads for who must not be held up. A scan steps over each deleted key until a compaction has taken it away, so even one
+    /// that finds nothing may take long. In the view that `read` is lent, a scan ends at a long run of those as if nothing
+    /// were behind it; then what `read` made of that is dropped, and this gives none.
+    pub fn hastily<T>(&self, read: impl FnOnce(Self) -> T) -> Option<T> {
+        let gave_up = Arc::new(AtomicBool::new(false));
+        let found = read(Self { gave_up: Some(Arc::clone(&gave_up)), ..self.clone() });
+        (!gave_up.load(Ordering::Relaxed)).then_some(found)
+    }
+
     /// A value that was written lately need not be looked for.
     fn written_last(&self, key: &Key<'_>) -> Option<Bytes> {
         if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None }
@@ -414,7 +431,7 @@ impl Read for View {
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
         match &*self.seen {
-            Seen::Rocks(view) => Cursor::rocks(view.scan(family, from, to)),
+            Seen::Rocks(view) => Cursor::rocks(view.scan(family, from, to, self.gave_up.as_deref())),
             Seen::Memory(view) => Cursor::memory(view.scan(family, from, to)),
         }
     }

@@ -14,8 +14,8 @@ use std::{
 use bytes::Bytes;
 use rocksdb::{
     BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBPinnableSlice,
-    DBRawIterator, FlushOptions, IngestExternalFileOptions, LiveFile, Options, ReadOptions, ReadTier, Snapshot,
-    WriteBatch, WriteOptions,
+    DBRawIterator, ErrorKind, FlushOptions, IngestExternalFileOptions, LiveFile, Options, ReadOptions, ReadTier,
+    Snapshot, WriteBatch, WriteOptions,
 };
 use self_cell::self_cell;
 
@@ -24,6 +24,9 @@ use crate::{
     removal,
     types::{Revision, Sub},
 };
+
+/// Deleted or overwritten entries in a row that a hasty scan steps over: that takes about as long as a list of as many keys.
+const MOST_SKIPPED: u64 = 1000;
 
 /// How much of the revisions that `idx` spans must be below the floor before it is rewritten. A rewrite reads all of it
 /// and drops at least this part, so each entry is rewritten four times in the long run however small the steps are in
@@ -376,19 +379,29 @@ impl RocksView {
         values.into_iter().map(value).collect()
     }
 
-    pub(super) fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> RocksCursor<'_> {
+    /// With `gave_up` it ends at [`MOST_SKIPPED`], and says so there.
+    pub(super) fn scan<'a>(
+        &'a self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        gave_up: Option<&'a AtomicBool>,
+    ) -> RocksCursor<'a> {
         let mut options = ReadOptions::default();
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
-        let mut inner = self.iterator(family, options);
-        inner.seek(from);
-        RocksCursor::checked(inner)
+        if gave_up.is_some() {
+            options.set_max_skippable_internal_keys(MOST_SKIPPED);
+        }
+        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up };
+        cursor.seek(from);
+        cursor
     }
 
     /// A cursor without bounds, which stands nowhere yet.
     pub(super) fn walk(&self, family: Family) -> RocksCursor<'_> {
-        RocksCursor { inner: self.iterator(family, ReadOptions::default()) }
+        RocksCursor { inner: self.iterator(family, ReadOptions::default()), gave_up: None }
     }
 
     /// The last entry below `bound`, or at it unless the bound is open.
@@ -409,11 +422,12 @@ impl RocksView {
 
 pub(super) struct RocksCursor<'a> {
     inner: DBRawIterator<'a>,
+    gave_up: Option<&'a AtomicBool>,
 }
 
 impl<'a> RocksCursor<'a> {
     fn checked(inner: DBRawIterator<'a>) -> Self {
-        let cursor = Self { inner };
+        let cursor = Self { inner, gave_up: None };
         cursor.check();
         cursor
     }
@@ -442,8 +456,15 @@ impl<'a> RocksCursor<'a> {
 
     /// An iterator that met a damaged block looks like one that is at its end; only its status tells.
     fn check(&self) {
-        if !self.inner.valid() {
-            self.inner.status().unwrap_or_else(|error| failed("read on", &error));
+        if self.inner.valid() {
+            return;
+        }
+        match (self.inner.status(), self.gave_up) {
+            (Ok(()), _) => {}
+            (Err(error), Some(gave_up)) if error.kind() == ErrorKind::Incomplete => {
+                gave_up.store(true, Ordering::Relaxed)
+            }
+            (Err(error), _) => failed("read on", &error),
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Data that moves, and data that goes bad: in and out of etcd, mirrors, points in time, members that heal, disks that are slow.
+//! Data that moves, goes bad or goes away: in and out of etcd, mirrors, points in time, members that heal, disks that are slow.
 
+mod deleted;
 mod integrity;
 mod migration;
 mod mirror;

@@ -1,0 +1,31 @@
+//! A hasty scan finds what any other does, or says that it gave up.
+
+use bytes::Bytes;
+
+use crate::engine::{Batch, Engine, EngineOptions, Family, Key, Read, View};
+
+fn keys(view: &View, from: u32) -> usize {
+    let (mut cursor, mut found) = (view.scan(Family::Cur, &from.to_be_bytes(), None), 0);
+    while cursor.valid() {
+        found += 1;
+        cursor.next();
+    }
+    found
+}
+
+#[test]
+fn it_gives_up_at_a_long_run_of_deleted_keys_only() {
+    let temp = tempfile::tempdir().unwrap();
+    let engine = Engine::open(&temp.path().join("kv"), &EngineOptions::default()).unwrap();
+    let mut batch = Batch::new(engine.view());
+    (0..5_000_u32).for_each(|n| batch.put(&Key::Cur(&n.to_be_bytes()), Bytes::from_static(b"v")));
+    engine.write(batch);
+    let mut batch = Batch::new(engine.view());
+    (10..3_000_u32).chain(4_000..4_100).for_each(|n| batch.delete(&Key::Cur(&n.to_be_bytes())));
+    engine.write(batch);
+    let view = engine.view();
+    // At a step, at the first seek, and where a short run is all that is in its way.
+    let hasty = [0, 10, 3_000].map(|from| view.hastily(|view| keys(&view, from)));
+    assert_eq!(hasty, [None, None, Some(1_900)]);
+    assert_eq!([0, 10, 3_000].map(|from| keys(&view, from)), [1_910, 1_900, 1_900]);
+}
