@@ -183,8 +183,12 @@ async fn watch(client: &Client, all: i64, time: Duration) -> Result<(Option<Inst
         if first.is_none() && !is_there(client, 1).await? {
             first = Some(before);
         }
-        if first.is_some() && !is_there(client, all).await? && left(client).await? == 0 {
-            return Ok((first, Some(Instant::now())));
+        if first.is_some() && !is_there(client, all).await? {
+            // The count only confirms it, and steps over all that was deleted: puts that wait for that do not wait for leases.
+            let gone = Instant::now();
+            if left(client).await? == 0 {
+                return Ok((first, Some(gone)));
+            }
         }
         // Once they go, it is waited for the end.
         if first.is_none() && before > until {
