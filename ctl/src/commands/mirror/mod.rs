@@ -85,9 +85,10 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
 
 /// Makes the checkpoint this run's, if what is at the destination is a copy of this source, or nothing.
 async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
+    // Before the source is asked: a mirror that still runs would move the checkpoint past that answer, like one of another source.
+    let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let (here, has_keys) = mirror.look().await.map_err(failure)?;
     let fresh = Checkpoint::new(here.cluster_id, &mirror.prefix, &mirror.renamed);
-    let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let known = found.as_ref().and_then(|found| fresh.resumed(&found.value, here.revision));
     if known.is_none() && (has_keys || found.is_some()) && !overwrite {
         let prefix = quote(&mirror.renamed);
