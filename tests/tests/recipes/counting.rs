@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_client::{Counter, Keys, Options};
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 
 use crate::{Store, soon};
 
@@ -12,13 +12,19 @@ const CALLS: i64 = 25;
 
 /// All add 1 at once; the totals that they heard.
 async fn count(counter: &Counter) -> Vec<i64> {
+    count_aloud(counter, watch::Sender::new(0)).await
+}
+
+/// The same, and it tells how many additions were answered so far.
+async fn count_aloud(counter: &Counter, answered: watch::Sender<i64>) -> Vec<i64> {
     let mut callers = JoinSet::new();
     for _ in 0..CALLERS {
-        let counter = counter.clone();
+        let (counter, answered) = (counter.clone(), answered.clone());
         callers.spawn(async move {
             let mut totals = Vec::new();
             for _ in 0..CALLS {
                 totals.push(counter.add(1).await.unwrap());
+                answered.send_modify(|answered| *answered += 1);
             }
             assert!(totals.is_sorted(), "{totals:?}");
             totals
@@ -57,10 +63,12 @@ pub(crate) async fn additions_whose_answer_is_lost_are_done_once(store: Store) {
 
 pub(crate) async fn counting_goes_on_when_the_server_was_away(store: Store) {
     let counter = store.client.counter(&*store.name);
-    let counting = tokio::spawn(async move { count(&counter).await });
     let watching = Options::new([store.endpoint.clone()]).connect().await.unwrap().counter(&*store.name);
+    let (tells, mut answered) = watch::channel(0);
+    let counting = tokio::spawn(async move { count_aloud(&counter, tells).await });
     for cut in 1..=8 {
-        soon("some additions", async { while watching.get().await.unwrap() < cut * 20 {} }).await;
+        // Not by asking the server: while one read is slow the callers may do all that is left.
+        soon("some additions", answered.wait_for(|answered| *answered >= cut * 20)).await.unwrap();
         store.link.go_away();
         assert!(watching.get().await.unwrap() < CALLERS * CALLS);
         store.link.come_back();

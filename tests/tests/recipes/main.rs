@@ -47,10 +47,10 @@ impl Store {
         Options::new([self.link.endpoint.clone()]).connect().await.unwrap()
     }
 
-    /// A session that is over 2 s after it was heard of last.
+    /// A session that hears within 3 s that it was ended, and outlives a stall of 5 s.
     async fn session(&self) -> Session {
-        let options = SessionOptions { ttl: Duration::from_secs(2), ..SessionOptions::default() };
-        Session::begin(&self.client, options).await.unwrap()
+        let (ttl, grace) = (Duration::from_secs(9), Duration::from_secs(6));
+        Session::begin(&self.client, SessionOptions { ttl, grace, delay: Duration::ZERO }).await.unwrap()
     }
 
     /// One that no busy machine puts in jeopardy.

@@ -52,7 +52,7 @@ pub(crate) async fn rounds_begin_and_end_together(store: Store) {
     let inside = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let mut members = JoinSet::new();
     for _ in 0..MEMBERS {
-        let (session, name, inside) = (store.session().await, store.name.clone(), inside.clone());
+        let (session, name, inside) = (store.lasting().await, store.name.clone(), inside.clone());
         members.spawn(async move {
             let barrier = session.double_barrier(name, MEMBERS);
             for round in 0..ROUNDS {
@@ -68,7 +68,7 @@ pub(crate) async fn rounds_begin_and_end_together(store: Store) {
 }
 
 pub(crate) async fn who_dies_in_a_round_is_not_waited_for(store: Store) {
-    let (one, other) = (store.session().await, store.session().await);
+    let (one, other) = (store.lasting().await, store.session().await);
     let (one, dies) = (one.double_barrier(&*store.name, 2), other.double_barrier(&*store.name, 2));
     let (entered, dead) = soon("a round", async { tokio::join!(one.enter(), dies.enter()) }).await;
     let (entered, dead) = (entered.unwrap(), dead.unwrap());
@@ -81,7 +81,7 @@ pub(crate) async fn who_dies_in_a_round_is_not_waited_for(store: Store) {
 }
 
 pub(crate) async fn who_dies_while_it_waits_is_told(store: Store) {
-    let session = store.session().await;
+    let session = store.lasting().await;
     let barrier = session.double_barrier(&*store.name, 2);
     let waits = || {
         let barrier = barrier.clone();
@@ -98,7 +98,7 @@ pub(crate) async fn who_dies_while_it_waits_is_told(store: Store) {
 
 pub(crate) async fn several_locks_in_any_order_do_not_block_each_other(store: Store) {
     let name = |letter: &str| format!("{}/{letter}", store.name);
-    let session = store.session().await;
+    let session = store.lasting().await;
     let mut holders = JoinSet::new();
     for names in [["a", "b", "c"], ["c", "b", "a"], ["b", "a", "b"]] {
         let locks = session.mutexes(names.map(name));
