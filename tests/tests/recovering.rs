@@ -208,6 +208,10 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
     // And once more, the way any member starts.
     (0..3).try_for_each(|n| cluster.kill(n))?;
     cluster.start_members(&[0, 1, 2])?;
+    // They are ready before they know all that is committed, and may agree on less. This read waits for the rest.
+    let read = pb::RangeRequest { key: "w/".into(), ..Default::default() };
+    let url = cluster.members[0].url();
+    eventually("linearizable read", async || Ok(Client::connect(&url).await?.kv.range(read.clone()).await?)).await?;
     cluster.agree().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
@@ -295,7 +299,9 @@ async fn two_of_three_wait_for_a_log() -> Result<()> {
         })
         .await?;
     }
-    assert_eq!(leader_at(&cluster.members[0].url()).await?, 0, "one of three is no majority");
+    // The two hear of each other whether the third listens yet or not.
+    let leader = eventually("answer of the third", async || leader_at(&cluster.members[0].url()).await).await?;
+    assert_eq!(leader, 0, "one of three is no majority");
     cluster.members[1].server.as_mut().context("it runs")?.stop()?;
     for (name, bytes) in saved {
         fs::write(cluster.members[1].data_dir.join("log").join(name), bytes)?;
@@ -347,6 +353,7 @@ async fn a_forgotten_vote_is_not_healed() -> Result<()> {
     }
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
+    cluster.agree().await?;
     acknowledged.check(&cluster.members[0].url(), "w/").await?;
     Ok(())
 }

@@ -157,7 +157,9 @@ async fn a_leader_with_a_slow_disk_hands_over() -> Result<()> {
     reaches(&cluster, slow, "conclave_slow_disk_hand_overs_total", 1.0).await?;
     eventually("other leader", async || (cluster.leader().await? != slow).then_some(()).context("the same")).await?;
     writers.more(100).await?;
-    writers.stop()?.check(&cluster.urls()[(slow + 1) % 3], "w/").await
+    let (acknowledged, url) = (writers.stop()?, cluster.urls().remove((slow + 1) % 3));
+    // The last writes may have been acknowledged by a member that is ahead of this one.
+    eventually("copy of all that was written", async || acknowledged.check(&url, "w/").await).await
 }
 
 /// The disk is slow, so the room stays taken for long.

@@ -1,9 +1,9 @@
 //! `conclavectl mirror`, between the real etcd and Conclave in both directions.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
-    client::Client,
+    client::{Client, PATIENCE},
     cluster::{Cluster, eventually},
     etcdctl::Bare,
     process::{Kind, conclavectl},
@@ -53,6 +53,8 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
         writers.more(300).await?;
         // The one before is killed when the next one runs already.
         mirror = start("")?;
+        // It tries nothing again before it has claimed the checkpoint.
+        mirror.lines.recv_timeout(PATIENCE).context("a mirror that follows")?;
         writers.more(300).await?;
         side.kill(0)?;
         side.leader().await?;

@@ -80,6 +80,8 @@ async fn the_middle_of_10_000_writes() -> Result<()> {
     let name = running.lines.recv_timeout(PATIENCE)?.split(' ').nth(1).context("its name")?.to_owned();
     write(&client, 2_500).await?;
     goes_on(folder, "increments").await?;
+    // None of the last ones: what is being stored at a stop is stored again, and then one of the two is not needed.
+    let needed = files(folder, "place/increments")?.pop().context("an increment")?;
     // Neither its own death nor that of the member that it asks breaks the chain.
     drop(running);
     write(&client, 2_500).await?;
@@ -105,10 +107,10 @@ async fn the_middle_of_10_000_writes() -> Result<()> {
     assert_eq!(comes_back(folder, &format!("--to-time={then:?}"), &client, middle).await?, (1, 1));
     assert_eq!(comes_back(folder, "", &client, middle + 5_001).await?, (0, 1));
     ensure!(done(folder, "conclavectl backup list --from=place")?.contains(&format!("to {}", middle + 5_001)));
-    nothing_else_comes_back(folder)
+    nothing_else_comes_back(folder, &needed)
 }
 
-fn nothing_else_comes_back(folder: &Path) -> Result<()> {
+fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
     let increments = files(folder, "place/increments")?;
     for file in files(folder, "place")?.iter().chain(&increments) {
         ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains(CANARY), "{file:?} can be read");
@@ -122,8 +124,8 @@ fn nothing_else_comes_back(folder: &Path) -> Result<()> {
     restore(&format!("{FROM} --to-revision=99999"), "ends at revision")?;
     restore(&format!("{FROM} --to-time={:?}", Utc::now() + TimeDelta::hours(1)), "ends at revision")?;
     done(folder, &format!("conclavectl backup verify {FROM}"))?;
-    let victim = &increments[increments.len() - 2];
-    let (mut altered, another) = (fs::read(victim)?, fs::read(&increments[0])?);
+    let another = increments.iter().find(|file| *file != victim).context("another increment")?;
+    let (mut altered, another) = (fs::read(victim)?, fs::read(another)?);
     let cut = altered[..altered.len() - 1].to_vec();
     altered[60] ^= 1;
     for (bytes, why) in
