@@ -10,7 +10,7 @@ use conclave_server::{
         self, Driver, DriverConfig, Elections, FeedConfig, Identity, Incoming, Install, LetIn, Message, Mismatch,
         Recovering, Remains, Roster, Staging, StagingFailed, StateFacts,
         datadir::{self, KnownPeers},
-        log::{self, HardState, LogOptions, LogReader, LogStore, OpenError, Recovered, Ruin},
+        log::{self, HardState, LogIo, LogOptions, LogReader, LogStore, OpenError, Recovered, Ruin},
     },
     peer::{Gate, Greetings, Me},
     snapshot::{Refusal, ToReceiver, ToSender},
@@ -297,6 +297,8 @@ fn identity(machine: &mut Machine, line: StartLine<'_>) -> Result<datadir::Ident
         Err(datadir::IdentityError::Failed(..)) => return Err(Died),
         Err(other) => panic!("m{}: the identity is refused: {other:?}", machine.id),
     };
+    // As `DataDir::open` does: who died between a rename and its sync left a file that is seen, and that a power loss takes.
+    root.sync_dir().map_err(|_| Died)?;
     machine.incarnation = identity.incarnation;
     machine.initialised = identity.initialised;
     Ok(identity)
