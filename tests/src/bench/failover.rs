@@ -9,11 +9,12 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 
 use super::{
+    background::PATIENCE,
     one::PUT,
     sample::{Target, measure},
 };
 use crate::{
-    client::{Client, PATIENCE},
+    client::Client,
     cluster::{Cluster, eventually},
 };
 
@@ -109,6 +110,7 @@ async fn rejoin(cluster: &mut Cluster, n: usize) -> Result<f64> {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, caught_up).await.context("it does not catch up")?;
+    let server = cluster.members[n].server.as_ref().context("it was started")?.kind.name();
+    tokio::time::timeout(PATIENCE, caught_up).await.with_context(|| format!("{server} does not catch up"))?;
     Ok(started.elapsed().as_secs_f64() * 1_000.0)
 }
