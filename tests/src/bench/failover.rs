@@ -9,12 +9,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 
 use super::{
-    background::PATIENCE,
     one::PUT,
     sample::{Target, measure},
 };
 use crate::{
-    client::Client,
+    client::{Client, PATIENCE},
     cluster::{Cluster, eventually},
 };
 
