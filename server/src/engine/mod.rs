@@ -44,6 +44,7 @@ mod recent;
 mod rocks;
 mod scrub;
 mod stores;
+mod sweep;
 mod tuning;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -68,6 +69,7 @@ pub use history::droppable;
 pub use key::{Family, Key, Malformed, MetaKey};
 pub use memory::{MemoryCounts, MemoryEngine};
 pub use scrub::Scrub;
+pub use sweep::Sweep;
 
 use crate::types::Revision;
 use batch::Finders;

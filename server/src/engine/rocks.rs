@@ -28,6 +28,9 @@ use crate::{
 /// Deleted or overwritten entries in a row that a hasty scan steps over: that takes about as long as a list of as many keys.
 const MOST_SKIPPED: u64 = 1000;
 
+/// What a sweep asks of the disk at once: a millisecond or so, for which a sync of the raft log may have to wait.
+const READ_AHEAD_BYTES: usize = 512 << 10;
+
 /// How much of the revisions that `idx` spans must be below the floor before it is rewritten. A rewrite reads all of it
 /// and drops at least this part, so each entry is rewritten four times in the long run however small the steps are in
 /// which the floor rises.
@@ -395,6 +398,16 @@ impl RocksView {
             options.set_max_skippable_internal_keys(MOST_SKIPPED);
         }
         let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up };
+        cursor.seek(from);
+        cursor
+    }
+
+    /// Reads ahead, and leaves nothing in the cache.
+    pub(super) fn sweep(&self, family: Family, from: &[u8]) -> RocksCursor<'_> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_readahead_size(READ_AHEAD_BYTES);
+        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up: None };
         cursor.seek(from);
         cursor
     }

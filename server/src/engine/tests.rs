@@ -8,6 +8,7 @@ mod recent;
 mod reclaim;
 mod replace;
 mod squeeze;
+mod sweep;
 
 use std::collections::BTreeMap;
 

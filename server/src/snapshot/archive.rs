@@ -11,7 +11,7 @@ use super::{
     format::{self, BlockWriter, CHUNK_BYTES},
 };
 use crate::{
-    engine::{Family, Key, MetaKey, Read, View, droppable},
+    engine::{Family, Key, MetaKey, Sweep, View, droppable},
     mutants::{self, Mutant},
     types::{Revision, Sub},
 };
@@ -37,6 +37,8 @@ pub struct Archive {
     /// What compaction let go as of the view is left out, whether this member still holds it or not.
     compacted: Revision,
     next: Place,
+    /// Stands at `next`, if the block before was the last that was made.
+    sweep: Option<Sweep>,
     digest: Sha1,
     counts: [u64; Family::ALL.len()],
     /// What was made and not yet dropped, and where it begins.
@@ -81,6 +83,7 @@ impl Archive {
             meta,
             compacted,
             next: Place::Head,
+            sweep: None,
             digest: Sha1::new(),
             counts,
             ready: Vec::new(),
@@ -133,6 +136,7 @@ impl Archive {
         let place = self.notes.partition_point(|note| note.offset <= to);
         let note = &self.notes[place - 1];
         self.next = note.next.clone();
+        self.sweep = None;
         self.digest = note.digest.clone();
         self.counts = note.counts;
         self.ready_from = note.offset;
@@ -180,18 +184,17 @@ impl Archive {
         });
         let mut block = BlockWriter::new(family);
         let mut last = None;
-        let mut cursor = self.view.scan(family, &from, None);
-        while cursor.valid() && !block.is_full() {
-            if belongs(family, cursor.key(), cursor.value(), self.compacted) {
-                block.add(cursor.key(), cursor.value());
-                last = Some(cursor.key().to_vec());
+        let mut sweep = self.sweep.take().unwrap_or_else(|| Sweep::new(self.view.clone(), family, &from));
+        while let Some((key, value)) = sweep.entry().filter(|_| !block.is_full()) {
+            if belongs(family, key, value, self.compacted) {
+                block.add(key, value);
+                last = block.is_full().then(|| key.to_vec());
             }
-            cursor.next();
+            sweep.advance();
         }
-        let more = cursor.valid();
-        drop(cursor);
         self.counts[place] += u64::from(block.count());
-        self.next = if more {
+        self.next = if sweep.entry().is_some() {
+            self.sweep = Some(sweep);
             Place::Records { family: place, after: last }
         } else if place + 1 < Family::ALL.len() {
             Place::Records { family: place + 1, after: None }

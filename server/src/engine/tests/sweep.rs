@@ -1,0 +1,32 @@
+//! A pass over a family that is kept from one piece of work to the next.
+
+use super::*;
+use crate::engine::sweep::RENEWED_BYTES;
+
+const VALUE: usize = 64 << 10;
+
+fn write(engine: &Engine, keys: &[Vec<u8>], byte: u8) {
+    let mut batch = Batch::new(engine.view());
+    keys.iter().for_each(|key| batch.put(&Key::Cur(key), Bytes::from(vec![byte; VALUE])));
+    engine.write(batch);
+    engine.flush();
+}
+
+#[test]
+fn it_sees_its_view_once_whatever_is_written_between_its_cursors() {
+    let folder = tempfile::tempdir().unwrap();
+    // Each is the very next key behind the one before.
+    let keys: Vec<_> = (1..5 * RENEWED_BYTES / VALUE / 2).map(|length| vec![0; length]).collect();
+    for engine in [Engine::memory(), Engine::open(folder.path(), &small()).unwrap()] {
+        write(&engine, &keys, 1);
+        let mut sweep = Sweep::new(engine.view(), Family::Cur, &keys[1]);
+        write(&engine, &keys, 2);
+        engine.pieces().iter().for_each(|piece| engine.compact(piece));
+        for key in &keys[1..] {
+            assert!(sweep.entry() == Some((key, &[1; VALUE])), "at the key of {} bytes", key.len());
+            sweep.advance();
+        }
+        sweep.advance();
+        assert!(sweep.entry().is_none());
+    }
+}
