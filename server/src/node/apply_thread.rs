@@ -23,7 +23,7 @@ use super::{
     install::Install,
     log::{EntryKind, LogEntry, LogIo},
     mailbox::{Outcome, Ticket},
-    pace::Pace,
+    pace::{LEAST_RATE, Pace},
     queue::{Queue, Step, Taken},
     raft_thread::Event,
     shared::{Shared, Sorted},
@@ -191,7 +191,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         if !is_done {
             behind("install", || {
-                let mut pace = Pace::new(INSTALL_REST);
+                let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE);
                 while !step() {
                     pace.rest(shared.committed() < archive.index.0 + FEW_ENTRIES);
                 }

@@ -26,7 +26,7 @@ use super::{
     drive::Rescue,
     log::{LogIo, RealIo},
     message::{Message, MessageKind},
-    pace::{Pace, Writes},
+    pace::{LEAST_RATE, Pace, Writes},
     pipe::{Giving, Taking},
     queue::Queue,
     raft_thread::Event,
@@ -99,9 +99,8 @@ pub struct Outgoing {
     number: u64,
 }
 
-/// While clients write, the disks are theirs for seven tenths of the time; the processors always are, for who sends and who receives
-/// give way (`thread::spawn_behind`). With this a newcomer that has 1 GiB to copy votes after about a minute
-/// (`make changes`).
+/// While clients write, who sends rests for seven tenths of the time, as far as [`LEAST_RATE`] allows. The processors are theirs
+/// anyway, for who sends and who receives give way (`thread::spawn_behind`). `make changes` measures it.
 const REST: f32 = 2.5;
 
 /// What an answer of the follower means for the archive that is on its way to it.
@@ -355,7 +354,7 @@ impl<I: LogIo> ArchiveDoor<I> {
         if !pipe.send(outgoing.begin()) {
             return !archives.is_open(outgoing);
         }
-        let (mut pace, mut writes) = (Pace::new(REST), Writes::behind(self.shared.applied()));
+        let (mut pace, mut writes) = (Pace::new(REST).at_least(LEAST_RATE), Writes::behind(self.shared.applied()));
         while let Some(answer) = pipe.receive(PATIENCE) {
             // At an end that is slow the answer was waited for, here the chunks were made: both are the archive's time.
             // Where nobody writes nobody is disturbed.

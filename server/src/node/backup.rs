@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{
-    pace::{Pace, Writes},
+    pace::{LEAST_RATE, Pace, Writes},
     shared::Shared,
     thread::spawn_behind,
 };
@@ -33,11 +33,11 @@ pub enum BackupFormat {
 impl BackupFormat {
     /// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. So while clients
     /// write it rests so many times as long as it works; with once as long their p99 was 1.8 times the quiet one (`make changes`).
-    fn rest(self) -> f32 {
+    fn pace(self) -> Pace {
         match self {
-            Self::Archive => 5.0,
+            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2),
             // The state is read twice for it.
-            Self::Etcd => 3.0,
+            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE),
         }
     }
 }
@@ -55,7 +55,7 @@ impl Backup {
         let (view, point, pin) = shared.archives.backup(&shared.published)?;
         let (to, pieces) = mpsc::channel(1);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let (pace, writes) = (Pace::new(format.rest()), Writes::behind(point.index));
+        let (pace, writes) = (format.pace(), Writes::behind(point.index));
         let outlet = Outlet { to, left: estimate, pace, writes, shared };
         let work = move || {
             let _pin = pin;

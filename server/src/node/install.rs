@@ -7,12 +7,12 @@ use super::{
 use crate::{
     failure::Failure,
     mutants::{self, Mutant},
-    snapshot::{ArchiveMeta, Broken, Checker, Records},
+    snapshot::{ArchiveMeta, Broken, CHUNK_BYTES, Checker, Records},
     state::State,
 };
 
 /// Bytes of one step, for which whoever receives, or wants the processor, may have to wait.
-const PIECE_BYTES: u64 = 256 << 10;
+const PIECE_BYTES: u64 = CHUNK_BYTES as u64;
 
 /// Why the state could not be made. It is the one of before.
 #[derive(Debug, thiserror::Error)]

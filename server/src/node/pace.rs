@@ -4,16 +4,25 @@
 //! long it takes with them. A fixed rate would be too fast for one machine and too slow for another. So such work takes a
 //! share of the *time*: after each piece it rests a few times as long as the piece took, as long as clients write.
 //! Whatever is contended, a disk, a processor or a link, makes a piece take longer, and the rest with it.
+//!
+//! That alone knows no end: where cores and disk are busy a piece takes ten times as long, mostly by waiting its turn, and a GiB
+//! took over four minutes. A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-use crate::types::LogIndex;
+use crate::{snapshot::CHUNK_BYTES, types::LogIndex};
 
 /// A piece that took longer was waited for, by nobody's work: a follower that was away, or nothing to be sent.
 const LONGEST_REST: Duration = Duration::from_millis(250);
+
+/// So much of a delay is made up for. More, and clients would go without rests for long after a stall that they suffered too.
+const MOST_OWED: Duration = Duration::from_secs(2);
+
+/// Bytes a second of a copy that passes over the state twice, as a newcomer's does: a GiB in 45 s.
+pub(super) const LEAST_RATE: u32 = 48_000_000;
 
 /// Clients have ceased to write when nothing was applied for so long. A piece takes less time than a batch does, so that nothing was
 /// applied since the piece before says nothing.
@@ -45,31 +54,52 @@ pub(super) struct Pace {
     since: Instant,
     /// Rests are so many times as long as the work.
     rest: f32,
+    schedule: Option<Schedule>,
+}
+
+/// When pieces have to be done at the least rate.
+#[derive(Debug)]
+struct Schedule {
+    began: Instant,
+    piece: Duration,
+    /// Of the last piece, from `began`.
+    due: Duration,
+}
+
+impl Schedule {
+    /// A piece is done: how much too early.
+    fn ahead(&mut self, now: Instant) -> Duration {
+        let now = now - self.began;
+        self.due = (self.due + self.piece).clamp(now.saturating_sub(MOST_OWED), now + LONGEST_REST);
+        self.due.saturating_sub(now)
+    }
 }
 
 impl Pace {
     pub(super) fn new(rest: f32) -> Self {
-        Self { since: Instant::now(), rest }
+        Self { since: Instant::now(), rest, schedule: None }
+    }
+
+    /// For pieces of [`CHUNK_BYTES`]: rests do not make them slower than so many bytes a second.
+    pub(super) fn at_least(self, rate: u32) -> Self {
+        let piece = Duration::from_secs(CHUNK_BYTES as u64) / rate;
+        Self { schedule: Some(Schedule { began: self.since, piece, due: Duration::ZERO }), ..self }
     }
 
     /// A piece of work is done. Comes back after the rest; there is none if the work must not be slowed down.
     pub(super) fn rest(&mut self, hurry: bool) {
-        let until = Instant::now() + self.due(hurry);
+        let now = Instant::now();
+        let rest = self.rest_at(now);
+        let until = if hurry { now } else { now + rest };
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
             thread::park_timeout(left);
         }
         self.since = Instant::now();
     }
 
-    /// So long, from now on.
-    fn due(&mut self, hurry: bool) -> Duration {
-        let rest = if hurry { Duration::ZERO } else { self.rest_after(self.since.elapsed()) };
-        self.since = Instant::now() + rest;
-        rest
-    }
-
-    fn rest_after(&self, work: Duration) -> Duration {
-        work.mul_f32(self.rest).min(LONGEST_REST)
+    fn rest_at(&mut self, now: Instant) -> Duration {
+        let longest = self.schedule.as_mut().map_or(LONGEST_REST, |schedule| schedule.ahead(now));
+        (now - self.since).mul_f32(self.rest).min(longest)
     }
 }
 
@@ -88,13 +118,34 @@ mod tests {
 
     #[test]
     fn a_rest_is_a_multiple_of_the_work() {
-        let mut pace = Pace { since: Instant::now() - Duration::from_millis(10), rest: 2.0 };
-        assert_eq!(pace.rest_after(Duration::from_millis(5)), Duration::from_millis(10));
-        assert_eq!(pace.rest_after(Duration::from_secs(3_600)), LONGEST_REST);
+        let mut pace = Pace::new(2.0);
+        assert_eq!(pace.rest_at(pace.since + Duration::from_millis(5)), Duration::from_millis(10));
+        assert_eq!(pace.rest_at(pace.since + Duration::from_secs(3_600)), LONGEST_REST);
         let began = Instant::now();
         pace.rest(true);
         pace.since -= Duration::from_millis(10);
         pace.rest(false);
         assert!(began.elapsed() >= Duration::from_millis(20), "{:?}", began.elapsed());
+    }
+
+    /// Milliseconds that pieces take with their rests, when each is so many of work and the least rate allows ten.
+    fn took(work: impl IntoIterator<Item = u64>) -> u128 {
+        let mut pace = Pace::new(4.0).at_least(100 * u32::try_from(CHUNK_BYTES).unwrap());
+        let began = pace.since;
+        for ms in work {
+            let done = pace.since + Duration::from_millis(ms);
+            pace.since = done + pace.rest_at(done);
+        }
+        ((pace.since - began).as_micros() + 500) / 1_000
+    }
+
+    #[test]
+    fn rests_keep_the_least_rate() {
+        assert_eq!(took([1; 100]), 500, "quick work rests as without it");
+        assert_eq!(took([5; 100]), 1_000);
+        assert_eq!(took([20; 100]), 2_000, "slow work does not rest");
+        assert_eq!(took([500].into_iter().chain([5; 199])), 2_000, "a delay is made up for");
+        assert_eq!(took([60_000].into_iter().chain([5; 1_000])), 68_000, "of a long one only a part");
+        assert_eq!(took([1; 1_000].into_iter().chain([5; 100])), 6_245, "little is saved up for later");
     }
 }
