@@ -14,7 +14,7 @@ use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
 use conclave_proto::conclave::admin::v1::{LogEntry, LogResponse};
 use conclave_server::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 use prost::Message as _;
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use super::{Catalog, Manifest, Place, retention::UNFINISHED, trouble::Doing};
 use crate::failure::{Failure, code};
@@ -44,7 +44,7 @@ impl fmt::Display for Increment {
 }
 
 fn mark(entry: &LogEntry) -> u64 {
-    u64::from_be_bytes(*Sha256::digest(entry.encode_to_vec()).first_chunk().expect("a digest has 32 bytes"))
+    u64::from_be_bytes(*digest(&SHA256, &entry.encode_to_vec()).as_ref().first_chunk().expect("a digest has 32 bytes"))
 }
 
 impl Increment {

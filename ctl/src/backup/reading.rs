@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use conclave_server::snapshot::{Broken, Passing};
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::{
     manifest::Manifest,
@@ -36,7 +36,7 @@ pub(crate) async fn read(
     if object.bytes != manifest.archive.bytes {
         return Err(bad(&format!("its archive has {} bytes, and had {}", object.bytes, manifest.archive.bytes)));
     }
-    let (mut judge, mut digest, mut keys) = (Passing::new(), Sha256::new(), 0);
+    let (mut judge, mut digest, mut keys) = (Passing::new(), Context::new(&SHA256), 0);
     let mut ahead = fetch(place, &object, 0);
     let (mut at, mut opener) = (0, place.keys.opener());
     while at < object.bytes {
@@ -51,7 +51,7 @@ pub(crate) async fn read(
     }
     ahead.abort();
     let meta = judge.finish(&mut |records| count(&mut keys, &records)).map_err(|why| bad(&why.to_string()))?;
-    if hex(&digest.finalize()) != manifest.archive.sha256 {
+    if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
         return Err(bad("its archive has another SHA-256 than its manifest says"));
     }
     let says = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);

@@ -6,7 +6,7 @@ use conclave_server::{
     engine::Family,
     snapshot::{Broken, Passing, Records},
 };
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::{
     cipher::Sealer,
@@ -39,7 +39,7 @@ pub(crate) struct Taking {
     judge: Passing,
     sealer: Sealer,
     /// Of what is stored, as `bytes` is.
-    digest: Sha256,
+    digest: Context,
     keys: u64,
     bytes: u64,
     upload: Upload,
@@ -56,7 +56,7 @@ impl Taking {
             created,
             judge: Passing::new(),
             sealer: place.keys.sealer(),
-            digest: Sha256::new(),
+            digest: Context::new(&SHA256),
             keys: 0,
             bytes: 0,
             upload,
@@ -116,7 +116,7 @@ impl Taking {
                 term: meta.term.0,
                 keys: self.keys,
                 bytes: self.bytes,
-                sha256: hex(&self.digest.finalize()),
+                sha256: hex(self.digest.finish().as_ref()),
                 encrypted: self.place.keys.are_given(),
                 chain: self.source.chain,
             },

@@ -11,8 +11,8 @@ use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
 };
-use conclave_server::restore::Held;
-use sha2::{Digest, Sha256};
+use conclave_server::{node::give_way, restore::Held};
+use ring::digest::{Context, SHA256};
 
 use super::{Session, ask, restore};
 use crate::{
@@ -89,6 +89,8 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
             .hint("Name one member with --endpoints; a follower spares the leader the work."));
     }
     let mut part = Part::begin(path)?;
+    // It is often run beside a member, and its digest keeps a core busy.
+    give_way();
     let version = fetch(&session, archive, &mut part.file).await?;
     part.finish()?;
     let mut text = format!("Snapshot saved at {}\n", path.display());
@@ -133,7 +135,7 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
 /// Writes all but holds back the last bytes, which are the digest of those in front.
 struct Written<'a> {
     file: &'a mut File,
-    digest: Sha256,
+    digest: Context,
     tail: Vec<u8>,
     bytes: u64,
     unsynced: usize,
@@ -141,7 +143,7 @@ struct Written<'a> {
 
 impl<'a> Written<'a> {
     fn new(file: &'a mut File) -> Self {
-        Self { file, digest: Sha256::new(), tail: Vec::new(), bytes: 0, unsynced: 0 }
+        Self { file, digest: Context::new(&SHA256), tail: Vec::new(), bytes: 0, unsynced: 0 }
     }
 
     fn add(&mut self, blob: &[u8]) -> Result<(), Failure> {
@@ -164,7 +166,7 @@ impl<'a> Written<'a> {
         if self.bytes % ALIGNMENT != DIGEST as u64 {
             return Err(failed(format!("sha256 checksum not found [bytes: {}]", self.bytes)));
         }
-        if self.digest.finalize().as_slice() != self.tail.as_slice() {
+        if self.digest.finish().as_ref() != self.tail.as_slice() {
             return Err(failed("the snapshot does not fit its sha256 checksum".to_owned())
                 .hint("It was damaged on its way: try again."));
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use k8s_openapi::{ByteString, api::core::v1::Secret};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use x509_parser::{extensions::GeneralName, pem::Pem};
 
 use super::authority::Pair;
@@ -38,7 +38,7 @@ impl Facts {
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         let names = read.subject_alternative_name().ok()?.map(|names| &names.value.general_names);
         Some(Self {
-            fingerprint: Sha256::digest(&pem.contents).into(),
+            fingerprint: digest(&SHA256, &pem.contents).as_ref().try_into().expect("SHA-256 has 32 bytes"),
             name: name(read.subject()),
             issuer: name(read.issuer()),
             begins_s: seconds(read.validity().not_before),

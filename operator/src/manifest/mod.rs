@@ -26,8 +26,8 @@ pub use secret::{CERTIFICATE, KEY, TRUSTED, secret, secret_of};
 pub use service::{budget, clients, peers};
 pub use storage::{disk, disk_bytes};
 
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 
 /// Where clients, members and Prometheus or the kubelet come in.
 pub const CLIENT_PORT: u16 = 2379;
@@ -36,6 +36,6 @@ const METRICS_PORT: u16 = 2381;
 
 /// To tell by an annotation whether something was made of the same values.
 fn hash(values: &Value) -> u64 {
-    let hash = Sha256::digest(values.to_string());
-    u64::from_be_bytes(hash[..8].try_into().expect("SHA-256 has 32 bytes"))
+    let hash = digest(&SHA256, values.to_string().as_bytes());
+    u64::from_be_bytes(hash.as_ref()[..8].try_into().expect("SHA-256 has 32 bytes"))
 }

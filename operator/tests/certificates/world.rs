@@ -11,9 +11,9 @@ use conclave_operator::{
 };
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::ResourceExt;
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use super::handshake::greet;
 
@@ -158,7 +158,9 @@ impl World {
 fn read(secret: &Secret) -> Loaded {
     let fingerprints = |name: &str| {
         let text = secret.data.as_ref().unwrap()[name].0.clone();
-        CertificateDer::pem_slice_iter(&text).map(|one| Sha256::digest(one.unwrap()).into()).collect::<Vec<[u8; 32]>>()
+        CertificateDer::pem_slice_iter(&text)
+            .map(|one| digest(&SHA256, &one.unwrap()).as_ref().try_into().unwrap())
+            .collect::<Vec<[u8; 32]>>()
     };
     Loaded { shown: fingerprints("tls.crt")[0], trusted: fingerprints("ca.crt").into_iter().map(Authority).collect() }
 }

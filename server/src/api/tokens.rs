@@ -3,7 +3,7 @@
 //! The form is etcd's, with more letters: 24 of 52 are 136 bits. Only the letters' hash is proposed and remembered.
 
 use rand::seq::IndexedRandom;
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use crate::{auth::TokenHash, types::LogIndex};
 
@@ -33,7 +33,7 @@ pub(super) fn parse(token: &[u8]) -> Option<(TokenHash, LogIndex)> {
 }
 
 fn hash(random: &[u8]) -> TokenHash {
-    Sha256::digest(random).into()
+    digest(&SHA256, random).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use std::{
 
 use conclave_proto::{authpb, conclave::raft::v1::QuotaSet, etcdserverpb::AlarmMember};
 use prost::Message as _;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::{
+    Hashed,
     bolt::{Size, Writer},
     schema::{self, encode_place},
 };
@@ -82,7 +83,7 @@ impl Export {
     /// # Errors
     /// Those of `out`.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut file = Writer::begin(Hashed { out, digest: Sha256::new() }, self.bytes)?;
+        let mut file = Writer::begin(Hashed { out, digest: Context::new(&SHA256) }, self.bytes)?;
         for (name, table) in TABLES {
             let mut records = table(self);
             records.sort_unstable();
@@ -98,7 +99,7 @@ impl Export {
         file.close_bucket(schema::KEY)?;
         let Hashed { out, digest } = file.finish()?;
         out.flush()?;
-        out.write_all(&digest.finalize())?;
+        out.write_all(digest.finish().as_ref())?;
         out.flush()
     }
 
@@ -182,20 +183,5 @@ impl Export {
                 (number.to_be_bytes().to_vec(), QuotaSet { prefix, keys, bytes, writes, remove: false }.encode_to_vec())
             })
             .collect()
-    }
-}
-
-struct Hashed<'o> {
-    out: &'o mut dyn Write,
-    digest: Sha256,
-}
-
-impl Write for Hashed<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
     }
 }

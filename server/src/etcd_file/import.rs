@@ -13,10 +13,10 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 use prost::Message as _;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::{
-    Unfit,
+    Hashed, Unfit,
     bolt::Reader,
     schema::{self, LARGEST, decode_number, decode_place},
 };
@@ -89,11 +89,14 @@ fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> 
         return Err(Unfit::NoDigest);
     }
     source.rewind()?;
-    let (mut found, mut said) = (Sha256::new(), Vec::new());
+    let (mut found, mut said) = (Hashed { out: io::sink(), digest: Context::new(&SHA256) }, Vec::new());
     io::copy(&mut source.by_ref().take(if has_one { length - DIGEST_BYTES } else { length }), &mut found)?;
     source.take(DIGEST_BYTES).read_to_end(&mut said)?;
-    let found = found.finalize();
-    if has_one && found[..] != said { Err(Unfit::Altered) } else { Ok(format!("{found:x}")) }
+    let found = found.digest.finish();
+    if has_one && found.as_ref() != said {
+        return Err(Unfit::Altered);
+    }
+    Ok(found.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 impl<R: Read + Seek> EtcdFile<R> {
@@ -160,7 +163,10 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Item::Lease { .. } => leases += 1,
                 Item::Alarm(alarm) => alarms.push(alarm),
                 Item::Change(change) => {
-                    let name = *Sha256::digest(&change.kv.key).first_chunk().expect("a digest has 32 bytes");
+                    let name = *ring::digest::digest(&SHA256, &change.kv.key)
+                        .as_ref()
+                        .first_chunk()
+                        .expect("a digest has 32 bytes");
                     let revision = change.kv.mod_revision;
                     if change.kind == Kind::Put {
                         living.insert(name);

@@ -28,6 +28,10 @@ pub(crate) mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
+use std::io::{self, Write};
+
+use ring::digest::Context;
+
 pub use bolt::is_bolt as begins_as_one;
 pub use export::Export;
 pub use import::{Contents, EtcdFile};
@@ -36,7 +40,7 @@ pub use import::{Contents, EtcdFile};
 #[derive(Debug, thiserror::Error)]
 pub enum Unfit {
     #[error("it cannot be read: {0}")]
-    Unread(#[from] std::io::Error),
+    Unread(#[from] io::Error),
     #[error("it is no file of etcd")]
     Foreign,
     #[error(
@@ -50,4 +54,20 @@ pub enum Unfit {
     Newer(String),
     #[error("it is damaged: {0}")]
     Damaged(String),
+}
+
+/// Takes the digest of what is written through it.
+struct Hashed<W> {
+    out: W,
+    digest: Context,
+}
+
+impl<W: Write> Write for Hashed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }

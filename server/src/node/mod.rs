@@ -194,7 +194,7 @@ pub use self::{
     staging::{Session, Staging, StagingFailed},
     start::{InitialMember, Mode, Node, NodeConfig, Opening, Prepared},
     stats::{BUCKETS_US, Histogram, ROUND_TRIPS_US, Stats, Traffic},
-    thread::{EXIT_STATE, spawn},
+    thread::{EXIT_STATE, give_way, spawn},
     transport::{Lane, Outbox, Transport},
 };
 

@@ -74,8 +74,9 @@ pub(super) fn behind<R: Send>(name: &'static str, run: impl FnOnce() -> R + Send
     })
 }
 
-/// On Linux a priority is the calling thread's own (setpriority(2), "C library/kernel differences").
-fn give_way() {
+/// From now on the calling thread gives way to what clients wait for. On Linux a priority is a thread's own (setpriority(2),
+/// "C library/kernel differences").
+pub fn give_way() {
     if let Err(error) = rustix::process::setpriority_process(None, GIVES_WAY) {
         tracing::debug!(target: "conclave", %error, "a thread keeps its priority");
     }

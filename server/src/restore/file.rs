@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::{
     alarm::{self, Alarm},
@@ -134,7 +134,7 @@ impl ArchiveFile {
         };
         self.file.rewind().map_err(|source| self.unread(source))?;
         let mut sum = Summary::new(self.path.clone());
-        let (mut piece, mut at, mut sha) = (vec![0; PIECE], 0, Sha256::new());
+        let (mut piece, mut at, mut sha) = (vec![0; PIECE], 0, Context::new(&SHA256));
         loop {
             let read = self.file.read(&mut piece).map_err(|source| self.unread(source))?;
             if read == 0 {
@@ -153,7 +153,7 @@ impl ArchiveFile {
             progress(at);
         }
         let meta = judge.finish().map_err(|why| self.broken(why))?;
-        let digest = sha.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = sha.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         sum.finish(meta, digest, self.bytes)
     }
 }

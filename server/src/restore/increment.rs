@@ -15,7 +15,7 @@ use std::{
 use bytes::{Buf, BufMut};
 use conclave_proto::conclave::{admin::v1 as admin, raft::v1::Entry};
 use prost::Message as _;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256, digest};
 
 use crate::{
     node::unwrap_change,
@@ -70,7 +70,7 @@ pub fn encode_increment(answer: &admin::LogResponse) -> Vec<u8> {
     bytes.put_u32_le(VERSION);
     bytes.put_u32_le(u32::try_from(answer.encoded_len()).expect("it came in one message"));
     bytes.extend(answer.encode_to_vec());
-    bytes.extend(Sha256::digest(&bytes));
+    bytes.extend(digest(&SHA256, &bytes).as_ref());
     bytes
 }
 
@@ -90,7 +90,10 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
         return Err(BadIncrement::Newer);
     }
     let body = next(numbers.get_u32_le().into())?;
-    if Sha256::new().chain_update(&head).chain_update(&body).finalize()[..] != next(32)? {
+    let mut found = Context::new(&SHA256);
+    found.update(&head);
+    found.update(&body);
+    if found.finish().as_ref() != next(32)? {
         return Err(BadIncrement::Damaged);
     }
     admin::LogResponse::decode(bytes::Bytes::from(body)).map_err(|_| BadIncrement::Damaged)

@@ -6,7 +6,7 @@
 //! What is in front of the digest is a multiple of 512 bytes, so a file with a digest is told from one that lost it by
 //! its size alone.
 
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::{
     ArchiveMeta, Checker, Records,
@@ -23,16 +23,21 @@ pub const SAVED_TAIL_BYTES: usize = 16 + DIGEST;
 const END_BYTES: usize = ALIGNMENT as usize - 1 + SAVED_TAIL_BYTES;
 
 /// Makes the end of a file while what is in front of it passes by.
-#[derive(Default)]
 pub struct Saving {
-    digest: Sha256,
+    digest: Context,
     bytes: u64,
+}
+
+impl Default for Saving {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl Saving {
     #[must_use]
     pub fn new() -> Self {
-        Self::default()
+        Self { digest: Context::new(&SHA256), bytes: 0 }
     }
 
     /// The next bytes of the archive.
@@ -50,7 +55,7 @@ impl Saving {
         end.extend_from_slice(MAGIC);
         end.extend_from_slice(&self.bytes.to_le_bytes());
         self.digest.update(&end);
-        end.extend_from_slice(&self.digest.finalize());
+        end.extend_from_slice(self.digest.finish().as_ref());
         end
     }
 }
@@ -58,7 +63,7 @@ impl Saving {
 /// Judges a file from its first byte to its last. What it hands out counts only once [`Saved::finish`] said so.
 pub struct Saved {
     checker: Checker,
-    digest: Sha256,
+    digest: Context,
     /// Bytes of the archive, of the padding and the digest, that have not come.
     archive: u64,
     padding: u64,
@@ -80,7 +85,7 @@ impl Saved {
         if padding >= ALIGNMENT || !(length - DIGEST as u64).is_multiple_of(ALIGNMENT) {
             return Err(Broken::End);
         }
-        Ok(Self { checker: Checker::new(), digest: Sha256::new(), archive, padding, tail: Vec::new() })
+        Ok(Self { checker: Checker::new(), digest: Context::new(&SHA256), archive, padding, tail: Vec::new() })
     }
 
     /// How many bytes at the beginning of the file are the archive, as its end says.
@@ -120,7 +125,7 @@ impl Saved {
             return Err(Broken::Short);
         }
         self.digest.update(&self.tail[..16]);
-        if self.digest.finalize().as_slice() != &self.tail[16..] {
+        if self.digest.finish().as_ref() != &self.tail[16..] {
             return Err(Broken::End);
         }
         self.checker.meta().cloned().ok_or(Broken::Short)
@@ -145,8 +150,13 @@ impl Passing {
     #[must_use]
     pub fn new() -> Self {
         // Until the end is known, all that is not held back belongs to the archive.
-        let saved =
-            Saved { checker: Checker::new(), digest: Sha256::new(), archive: u64::MAX, padding: 0, tail: Vec::new() };
+        let saved = Saved {
+            checker: Checker::new(),
+            digest: Context::new(&SHA256),
+            archive: u64::MAX,
+            padding: 0,
+            tail: Vec::new(),
+        };
         Self { saved, held: Vec::new(), bytes: 0 }
     }
 

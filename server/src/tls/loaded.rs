@@ -2,8 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
-use sha2::{Digest, Sha256};
 
 use super::{Dialer, Server, facts::Facts, live::State};
 
@@ -39,7 +39,7 @@ pub(super) struct Made<Config> {
 impl Certificate {
     pub(super) fn read(file: PathBuf, certificate: &CertificateDer<'_>, is_authority: bool) -> Result<Self, String> {
         let facts = Facts::read(certificate)?;
-        let fingerprint = Sha256::digest(certificate).into();
+        let fingerprint = digest(&SHA256, certificate).as_ref().try_into().expect("SHA-256 has 32 bytes");
         Ok(Self { file, fingerprint, subject: facts.subject.clone(), not_after: facts.not_after(), is_authority })
     }
 }
