@@ -39,8 +39,6 @@ const WRITERS: usize = 64;
 const BETWEEN: usize = 2_000;
 /// One value of the state that is copied.
 const VALUE: usize = 1_024;
-/// Of each value in a state that was never compacted: the key's value, and the change that made it.
-const COPIES: u64 = 2;
 /// Seconds in which the peak is found.
 const PEAK_SECONDS: u32 = 10;
 /// How often a newcomer's promotion is tried.
@@ -59,6 +57,13 @@ pub struct Plan {
     pub rounds: u32,
     /// Some of the [`CASES`]; all of them if empty.
     pub only: Vec<String>,
+}
+
+impl Plan {
+    fn was_copied(&self, bytes: u64) -> Result<()> {
+        ensure!(bytes >> 20 >= self.state_mb, "the copy has {} MB, not {}", bytes >> 20, self.state_mb);
+        Ok(())
+    }
 }
 
 /// Runs the plan; what it measured, as JSON.
@@ -117,15 +122,20 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
 
 async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
     let mut cluster = Growing::found(plan.kind, 3, &[ROOMY]).await?;
-    fill(&cluster.urls(), "state", plan.state_mb * 1_024 / COPIES, VALUE).await?;
+    fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = peak / 4.0;
+    // The history of the filling goes while nothing is measured.
+    forget(&cluster.urls()[0]).await?;
+    measure(&all(&cluster), OPEN, Some(rate), PEAK_SECONDS)?;
     let mut cases = Vec::new();
     for &name in names {
         let mut rounds = Vec::new();
         for _ in 0..plan.rounds {
             if name == "compaction" {
-                fill(&cluster.urls(), "state", plan.state_mb * 1_024 / COPIES, VALUE).await?;
+                fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
+            } else {
+                forget(&cluster.urls()[0]).await?;
             }
             let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
             if name != "compaction" {
@@ -137,16 +147,18 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
             let p99 = number("p99_ms")?;
-            let round = json!({
+            let mut round = json!({
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
                 "ratio": p99 / quiet.p99_ms, "took_s": took,
             });
-            eprintln!("{name:<9} {round}");
-            rounds.push(round);
             if name == "newcomer" {
+                let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
+                round["four_ratio"] = json!(measure(&four, OPEN, Some(rate), plan.seconds)?.p99_ms / quiet.p99_ms);
                 go(&mut cluster).await?;
             }
+            eprintln!("{name:<9} {round}");
+            rounds.push(round);
         }
         cases.push(json!({
             "case": name, "peak": peak, "rate": rate, "p99_ratio_median": median(&rounds, "ratio"),
@@ -210,7 +222,12 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
     command.args(["--endpoints", &follower, "--command-timeout", "600s"]);
     let destination;
     match name {
-        "newcomer" => return come(cluster).await,
+        "newcomer" => {
+            let took = come(cluster).await?;
+            let mut newcomer = cluster.client(cluster.members.len() - 1).await?;
+            let status = newcomer.maintenance.status(pb::StatusRequest {}).await?.into_inner();
+            return plan.was_copied(status.db_size.try_into()?).map(|()| took);
+        }
         "compaction" => {
             let (url, began) = (cluster.urls().remove(0), Instant::now());
             let answered = async { forget(&url).await.map(|()| began.elapsed().as_secs_f64()) };
@@ -219,16 +236,22 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
         "mirror" => {
             // It stands in for another machine.
             let (under, flags) = (vec!["nice".into(), "-19".into()], vec![ROOMY.into()]);
-            destination =
-                Server::start(Kind::Conclave, &Options { data_dir: Some(to), under, flags, ..Options::default() })?;
+            destination = Server::start(
+                Kind::Conclave,
+                &Options { data_dir: Some(to.clone()), under, flags, ..Options::default() },
+            )?;
             command.args(["mirror", "--prefix=state", "--finish", &destination.url()])
         }
-        _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(to),
+        _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(&to),
     };
     let began = Instant::now();
     let output = tokio::task::spawn_blocking(move || command.output()).await??;
     ensure!(output.status.success(), "conclavectl: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(began.elapsed().as_secs_f64())
+    let took = began.elapsed().as_secs_f64();
+    if to.is_file() {
+        plan.was_copied(to.metadata()?.len())?;
+    }
+    Ok(took)
 }
 
 /// The table, for people.
@@ -263,7 +286,7 @@ pub fn markdown(result: &Value) -> String {
     if !copies.is_empty() {
         let _ = writeln!(
             out,
-            "\nA state of {} MB (values of 1 KiB) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
+            "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
              Newcomer: from `member add --learner` until it votes. Backup (an archive), snapshot (etcd's file) and mirror: \
              by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
              Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds.\n\n\
@@ -287,6 +310,15 @@ pub fn markdown(result: &Value) -> String {
             n(case, "p99_ratio_median"),
             each.join(", "),
             n(case, "took_s_median"),
+        );
+    }
+    if let Some(rounds) =
+        copies.iter().find(|case| case["case"] == "newcomer").and_then(|case| case["rounds"].as_array())
+    {
+        let four = median(rounds, "four_ratio");
+        let _ = writeln!(
+            out,
+            "\nAfterwards, with four members on these cores and nothing to copy, the ratio is {four:.2}."
         );
     }
     out
