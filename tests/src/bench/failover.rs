@@ -102,14 +102,16 @@ async fn rejoin(cluster: &mut Cluster, n: usize) -> Result<f64> {
     let caught_up = async {
         loop {
             looks.tick().await;
-            let Ok(mut client) = Client::connect(&url).await else { continue };
-            let Ok(status) = client.maintenance.status(pb::StatusRequest {}).await else { continue };
+            let look =
+                async { anyhow::Ok(Client::connect(&url).await?.maintenance.status(pb::StatusRequest {}).await?) };
+            let Ok(Ok(status)) = tokio::time::timeout(LOST, look).await else { continue };
             if status.into_inner().raft_applied_index >= committed {
                 return;
             }
         }
     };
-    let server = cluster.members[n].server.as_ref().context("it was started")?.kind.name();
-    tokio::time::timeout(PATIENCE, caught_up).await.with_context(|| format!("{server} does not catch up"))?;
+    let server = cluster.members[n].server.as_ref().context("it was started")?;
+    let late = || format!("{} does not catch up; it said:\n{}", server.kind.name(), server.log());
+    tokio::time::timeout(PATIENCE, caught_up).await.with_context(late)?;
     Ok(started.elapsed().as_secs_f64() * 1_000.0)
 }
