@@ -4,11 +4,10 @@
 //! Going back to an earlier chunk makes it again, from the last place before it that was noted down.
 
 use bytes::Bytes;
-use sha1::{Digest, Sha1};
 
 use super::{
     ArchiveMeta,
-    format::{self, BlockWriter, CHUNK_BYTES},
+    format::{self, BlockWriter, CHUNK_BYTES, Digest},
 };
 use crate::{
     engine::{Family, Key, MetaKey, Sweep, View, droppable},
@@ -39,7 +38,7 @@ pub struct Archive {
     next: Place,
     /// Stands at `next`, if the block before was the last that was made.
     sweep: Option<Sweep>,
-    digest: Sha1,
+    digest: Digest,
     counts: [u64; Family::ALL.len()],
     /// What was made and not yet dropped, and where it begins.
     ready: Vec<u8>,
@@ -67,7 +66,7 @@ enum Place {
 struct Note {
     offset: u64,
     next: Place,
-    digest: Sha1,
+    digest: Digest,
     counts: [u64; Family::ALL.len()],
 }
 
@@ -77,14 +76,14 @@ impl Archive {
     #[must_use]
     pub fn new(view: View, meta: ArchiveMeta, compacted: Revision) -> Self {
         let counts = [0; Family::ALL.len()];
-        let start = Note { offset: 0, next: Place::Head, digest: Sha1::new(), counts };
+        let start = Note { offset: 0, next: Place::Head, digest: Digest::new(), counts };
         Self {
             view,
             meta,
             compacted,
             next: Place::Head,
             sweep: None,
-            digest: Sha1::new(),
+            digest: Digest::new(),
             counts,
             ready: Vec::new(),
             ready_from: 0,

@@ -3,11 +3,10 @@
 //! The same judge looks at what arrives, at what a restart finds on disk, and at what is put into the store.
 
 use bytes::{Bytes, BytesMut};
-use sha1::{Digest, Sha1};
 
 use super::{
     ArchiveMeta,
-    format::{self, Block, Broken},
+    format::{self, Block, Broken, Digest},
 };
 use crate::engine::{Family, Key, MetaKey};
 
@@ -24,7 +23,7 @@ pub struct Checker {
     /// Bytes that are not a whole block yet, and where they begin.
     pending: BytesMut,
     at: u64,
-    digest: Sha1,
+    digest: Digest,
     counts: [u64; Family::ALL.len()],
     /// The last record's family and key.
     last: Option<(Family, Bytes)>,
@@ -51,7 +50,7 @@ impl Checker {
             waits_for: Next::Head,
             pending: BytesMut::new(),
             at: 0,
-            digest: Sha1::new(),
+            digest: Digest::new(),
             counts: [0; Family::ALL.len()],
             last: None,
             applied: None,
@@ -91,6 +90,7 @@ impl Checker {
             match &self.waits_for {
                 Next::Head => {
                     let Some((meta, length)) = format::read_head(&self.pending)? else { return Ok(()) };
+                    self.digest = Digest::of_head(&self.pending);
                     self.take(length);
                     self.waits_for = Next::Blocks(meta);
                 }
@@ -120,7 +120,7 @@ impl Checker {
         match format::read_block(&block, at)? {
             Block::Records { family, count, body } => each(self.records(family, count, body, at)?),
             Block::End { counts, digest } => {
-                if counts != self.counts || digest[..] != before.finalize()[..] || self.applied.is_none() {
+                if counts != self.counts || digest != before.finish() || self.applied.is_none() {
                     return Err(Broken::End);
                 }
                 let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {

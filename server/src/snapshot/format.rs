@@ -5,14 +5,15 @@
 //!        ConfState, u32 crc32c of all in front
 //! block  u32 length of the body, u32 family, u32 number of records, u32 crc32c of the 12 bytes in front and the body,
 //!        body: for each record varint length of the key, key, varint length of the value, value
-//! end    a block of family ffffffff without records; body: for each family u64 number of records, then the SHA-1 of
+//! end    a block of family ffffffff without records; body: for each family u64 number of records, then the digest of
 //!        everything in front of the end
 //! ```
 //! Little-endian. The digest is against accidents, as the checksums are; who may send an archive is decided elsewhere.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
-use sha1::{Digest, Sha1};
+use sha1::{Digest as _, Sha1};
+use twox_hash::XxHash3_128;
 
 use super::ArchiveMeta;
 use crate::{
@@ -21,7 +22,8 @@ use crate::{
 };
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
-pub(super) const VERSION: u32 = 1;
+/// What is written; all from 1 on are read. They differ in their [`Digest`].
+pub(super) const VERSION: u32 = 2;
 pub(super) const HEAD_FIXED: usize = 48;
 /// In front of a block's body.
 pub(super) const BLOCK_HEAD: usize = 16;
@@ -47,7 +49,7 @@ const COUNTS: usize = 8 * Family::ALL.len();
 pub enum Broken {
     #[error("it is not an archive")]
     NotOne,
-    #[error("it has version {0}, and this program reads version {VERSION}")]
+    #[error("it has version {0}, and this program reads those up to {VERSION}")]
     Version(u32),
     #[error("a checksum is wrong at byte {0}")]
     Checksum(u64),
@@ -61,6 +63,44 @@ pub enum Broken {
     Another,
     #[error("it ends too early")]
     Short,
+}
+
+/// Of all bytes in front of the end.
+#[derive(Clone)]
+pub(super) enum Digest {
+    /// Version 1. On a processor without instructions for it, it was half of the work of a transfer.
+    Sha1(Sha1),
+    /// XXH3 of 128 bits without a seed, big-endian, and four zeros.
+    Xxh3(XxHash3_128),
+}
+
+impl Digest {
+    pub(super) fn new() -> Self {
+        Self::Xxh3(XxHash3_128::new())
+    }
+
+    /// For the archive that begins with this head.
+    pub(super) fn of_head(head: &[u8]) -> Self {
+        if u32_at(head, 8) == 1 { Self::Sha1(Sha1::new()) } else { Self::new() }
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Sha1(digest) => digest.update(bytes),
+            Self::Xxh3(digest) => digest.write(bytes),
+        }
+    }
+
+    pub(super) fn finish(self) -> [u8; DIGEST] {
+        match self {
+            Self::Sha1(digest) => digest.finalize().into(),
+            Self::Xxh3(digest) => {
+                let mut bytes = [0; DIGEST];
+                bytes[..16].copy_from_slice(&digest.finish_128().to_be_bytes());
+                bytes
+            }
+        }
+    }
 }
 
 /// Disk values; never renumber.
@@ -108,7 +148,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(ArchiveMeta, usize)>, Br
         return Ok(None);
     }
     let version = u32_at(bytes, 8);
-    if version != VERSION {
+    if !(1..=VERSION).contains(&version) {
         return Err(Broken::Version(version));
     }
     let conf_state = u32_at(bytes, 12) as usize;
@@ -168,10 +208,10 @@ impl BlockWriter {
 }
 
 /// The end of an archive.
-pub(super) fn write_end(counts: &[u64; Family::ALL.len()], digest: Sha1) -> Vec<u8> {
+pub(super) fn write_end(counts: &[u64; Family::ALL.len()], digest: Digest) -> Vec<u8> {
     let mut bytes = vec![0; BLOCK_HEAD];
     counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
-    bytes.extend_from_slice(&digest.finalize());
+    bytes.extend_from_slice(&digest.finish());
     seal(END, 0, bytes)
 }
 

@@ -1,7 +1,6 @@
 //! An archive of any bytes, as it comes from a member, from a disk or out of a file.
 
 use bytes::Bytes;
-use sha1::{Digest, Sha1};
 
 use super::{Archive, ArchiveMeta, Broken, Checker, Passing, Records, SAVED_TAIL_BYTES, Saved, Saving, format};
 use crate::{
@@ -99,8 +98,9 @@ fn seal(bytes: &mut [u8]) {
         if let Some(family) = Family::ALL.into_iter().find(|family| format::family_code(*family) == code) {
             counts[family as usize] += u64::from(count);
         } else if length as usize == 8 * counts.len() + 20 {
-            let digest = Sha1::digest(&bytes[..at]);
-            let body = counts.iter().flat_map(|count| count.to_le_bytes()).chain(digest);
+            let mut digest = format::Digest::of_head(bytes);
+            digest.update(&bytes[..at]);
+            let body = counts.iter().flat_map(|count| count.to_le_bytes()).chain(digest.finish());
             bytes[at + format::BLOCK_HEAD..end].iter_mut().zip(body).for_each(|(place, byte)| *place = byte);
         }
         let crc = crc32c::crc32c(&bytes[at..at + 12]);

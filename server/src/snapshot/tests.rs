@@ -166,7 +166,7 @@ fn tiny() -> Vec<u8> {
 
 #[test]
 fn golden() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/snapshot/golden/archive");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/snapshot/golden/archive-2");
     let bytes = tiny();
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         std::fs::write(path, &bytes).unwrap();
@@ -174,6 +174,28 @@ fn golden() {
     let golden = std::fs::read(path).unwrap();
     assert_eq!(golden, bytes, "what is written changed: a new version is needed, and this one must stay readable");
     assert_eq!(read(&golden, usize::MAX).unwrap().len(), 4);
+    assert_eq!(read(FIRST_VERSION, 7), read(&golden, 7));
+}
+
+const FIRST_VERSION: &[u8] = include_bytes!("golden/archive-1");
+
+#[test]
+fn a_later_version_is_refused() {
+    let mut bytes = tiny();
+    bytes[8] += 1;
+    assert_eq!(read(&bytes, 64), Err(Broken::Version(3)));
+}
+
+#[test]
+fn the_digest_sees_what_a_checksum_let_pass() {
+    for mut bytes in [FIRST_VERSION.to_vec(), tiny()] {
+        let first = 48 + meta().conf_state.len() + 4;
+        let end = first + 16 + format::u32_at(&bytes, first) as usize;
+        bytes[end - 1] ^= 1;
+        let checksum = crc32c::crc32c(&[&bytes[first..first + 12], &bytes[first + 16..end]].concat());
+        bytes[first + 12..first + 16].copy_from_slice(&checksum.to_le_bytes());
+        assert_eq!(read(&bytes, 64), Err(Broken::End));
+    }
 }
 
 #[test]
