@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::{
     ROOMY,
     background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
-    commit, machine, rank,
+    commit, cpu, machine, rank,
     sample::{Target, measure},
 };
 use crate::{
@@ -41,8 +41,8 @@ const BETWEEN: usize = 2_000;
 const VALUE: usize = 1_024;
 /// Seconds in which the peak is found.
 const PEAK_SECONDS: u32 = 10;
-/// How often a newcomer's promotion is tried.
-const TRY: Duration = Duration::from_millis(50);
+/// How often a newcomer's promotion is tried. Each try connects to all members: every 50 ms that took a tenth of a core.
+const TRY: Duration = Duration::from_millis(500);
 
 /// What is measured, and how often.
 #[derive(Clone, Debug)]
@@ -143,14 +143,16 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             }
             let generator = Generator::start(&cluster.urls(), rate)?;
             generator.warm().await;
+            let before = cpu::stolen()?;
             let took = work(&mut cluster, plan, name).await?;
+            let after = cpu::stolen()?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
             let p99 = number("p99_ms")?;
             let mut round = json!({
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
-                "ratio": p99 / quiet.p99_ms, "took_s": took,
+                "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": (after[0] - before[0]) / (after[1] - before[1]),
             });
             if name == "newcomer" {
                 let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
@@ -266,7 +268,6 @@ pub fn markdown(result: &Value) -> String {
         text("machine"),
     );
     let moves = &result["moves"];
-    let n = |value: &Value, field: &str| value[field].as_f64().unwrap_or(f64::NAN);
     if moves.is_object() {
         let _ = writeln!(
             out,
@@ -274,12 +275,12 @@ pub fn markdown(result: &Value) -> String {
              is the longest time without any acknowledged write around a move.\n\n\
              | write gap, ms: median | p99 | longest | answer to the operator, ms: median | longest |\n|--:|--:|--:|--:|--:|\n\
              | {:.0} | **{:.0}** | {:.0} | {:.0} | {:.0} |",
-            n(moves, "moves"),
-            n(moves, "gap_p50_ms"),
-            n(moves, "gap_p99_ms"),
-            n(moves, "gap_max_ms"),
-            n(moves, "answer_p50_ms"),
-            n(moves, "answer_max_ms"),
+            figure(moves, "moves"),
+            figure(moves, "gap_p50_ms"),
+            figure(moves, "gap_p99_ms"),
+            figure(moves, "gap_max_ms"),
+            figure(moves, "answer_p50_ms"),
+            figure(moves, "answer_max_ms"),
         );
     }
     let copies = result["copies"].as_array().map_or(&[][..], Vec::as_slice);
@@ -289,27 +290,35 @@ pub fn markdown(result: &Value) -> String {
             "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
              Newcomer: from `member add --learner` until it votes. Backup (an archive), snapshot (etcd's file) and mirror: \
              by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
-             Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds.\n\n\
-             | copy | puts/s | quiet p99 | p99 meanwhile | ratio, median | each | took, s |\n|---|--:|--:|--:|--:|---|--:|",
+             Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds. Stolen: the part of the cores' time that a \
+             hypervisor gave to others during the copy.\n\n\
+             | copy | puts/s | quiet p99 | p99 meanwhile | ratio, median | each | took, s | stolen, % |\n\
+             |---|--:|--:|--:|--:|---|--:|--:|",
             result["state_mb"],
             text("backup_to"),
             result["seconds"],
             result["rounds"],
         );
     }
+    out + &rows(copies)
+}
+
+fn rows(copies: &[Value]) -> String {
+    let mut out = String::new();
     for case in copies {
         let rounds = case["rounds"].as_array().cloned().unwrap_or_default();
-        let each: Vec<_> = rounds.iter().map(|round| format!("{:.2}", n(round, "ratio"))).collect();
+        let each: Vec<_> = rounds.iter().map(|round| format!("{:.2}", figure(round, "ratio"))).collect();
         let _ = writeln!(
             out,
-            "| {} | {:.0} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} |",
+            "| {} | {:.0} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {:.0} |",
             case["case"].as_str().unwrap_or_default(),
-            n(case, "rate"),
+            figure(case, "rate"),
             median(&rounds, "quiet_p99_ms"),
             median(&rounds, "busy_p99_ms"),
-            n(case, "p99_ratio_median"),
+            figure(case, "p99_ratio_median"),
             each.join(", "),
-            n(case, "took_s_median"),
+            figure(case, "took_s_median"),
+            100.0 * median(&rounds, "stolen"),
         );
     }
     if let Some(rounds) =
@@ -322,4 +331,8 @@ pub fn markdown(result: &Value) -> String {
         );
     }
     out
+}
+
+fn figure(value: &Value, field: &str) -> f64 {
+    value[field].as_f64().unwrap_or(f64::NAN)
 }

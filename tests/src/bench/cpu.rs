@@ -35,6 +35,13 @@ pub fn seconds_of(pid: u32) -> Result<f64> {
     Ok(ticks / USER_HZ)
 }
 
+/// Time of all cores so far, in ticks: what a hypervisor gave to others although this machine had work, and all of it.
+pub(super) fn stolen() -> Result<[f64; 2]> {
+    let stat = fs::read_to_string("/proc/stat")?;
+    let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+    Ok([*ticks.get(7).context("no stolen time")?, ticks.iter().sum()])
+}
+
 fn read(path: &Path) -> Result<f64> {
     let text = fs::read_to_string(path).context("read the scheduler's count")?;
     let ns: u64 = text.split_whitespace().next().context("an empty count")?.parse()?;
