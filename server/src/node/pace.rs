@@ -130,7 +130,7 @@ mod tests {
 
     /// Milliseconds that pieces take with their rests, when each is so many of work and the least rate allows ten.
     fn took(work: impl IntoIterator<Item = u64>) -> u128 {
-        let mut pace = Pace::new(4.0).at_least(100 * u32::try_from(CHUNK_BYTES).unwrap());
+        let mut pace = Pace::new(4.0).at_least(100 * CHUNK_BYTES as u32);
         let began = pace.since;
         for ms in work {
             let done = pace.since + Duration::from_millis(ms);

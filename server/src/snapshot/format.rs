@@ -71,12 +71,12 @@ pub(super) enum Digest {
     /// Version 1. On a processor without instructions for it, it was half of the work of a transfer.
     Sha1(Sha1),
     /// XXH3 of 128 bits without a seed, big-endian, and four zeros.
-    Xxh3(XxHash3_128),
+    Xxh3(Box<XxHash3_128>),
 }
 
 impl Digest {
     pub(super) fn new() -> Self {
-        Self::Xxh3(XxHash3_128::new())
+        Self::Xxh3(Box::new(XxHash3_128::new()))
     }
 
     /// For the archive that begins with this head.
