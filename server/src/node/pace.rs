@@ -5,8 +5,8 @@
 //! share of the *time*: after each piece it rests a few times as long as the piece took, as long as clients write.
 //! Whatever is contended, a disk, a processor or a link, makes a piece take longer, and the rest with it.
 //!
-//! That alone knows no end: where cores and disk are busy a piece takes ten times as long, mostly by waiting its turn, and a GiB
-//! took over four minutes. A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
+//! That alone knows no end: where cores and disk are busy a piece mostly waits its turn, and that wait is multiplied too
+//! (decision 039). A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
 
 use std::{
     thread,
