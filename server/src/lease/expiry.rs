@@ -114,8 +114,7 @@ impl Expiry {
             let deadline = latest.saturating_add(left).saturating_add((ttl_ms - left) / DRIFT);
             let noted = if left_ms.is_some() { Noted::Yes } else { Noted::No };
             deadlines.begin(id, grant, deadline, now_ms, noted);
-            let relied_on = now_ms.saturating_add(ttl_ms).saturating_add(ttl_ms / DRIFT);
-            deadlines.leases.get_mut(&id).expect("it was just begun").relied_on = relied_on;
+            deadlines.inherited(id, now_ms);
         }
         self.0 = Some(deadlines);
     }
@@ -135,6 +134,13 @@ impl Expiry {
         if let Some(deadlines) = &mut self.0 {
             let deadline = now_ms.saturating_add(millis(grant.ttl_ms)).saturating_add(deadlines.grace_ms);
             deadlines.begin(id, grant, deadline, now_ms, Noted::No);
+        }
+    }
+
+    /// Its grant, though it was applied only now, is an earlier leader's, who may have renewed it by any stream.
+    pub fn inherited(&mut self, id: LeaseId, now_ms: u64) {
+        if let Some(deadlines) = &mut self.0 {
+            deadlines.inherited(id, now_ms);
         }
     }
 
@@ -202,6 +208,12 @@ impl Expiry {
         if let Some(lease) = self.0.as_mut().and_then(|deadlines| deadlines.leases.get_mut(&id)) {
             lease.stream = lease.stream.max(stream);
         }
+    }
+
+    /// Whether the lease is there, and its holder was heard of neither by this stream nor by a later one.
+    #[must_use]
+    pub fn has_missed(&self, id: LeaseId, stream: u64) -> bool {
+        self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id)).is_some_and(|lease| lease.stream < stream)
     }
 
     /// The stream broke by which the holder of a session was heard of: no more than `left_ms` is left, if the holder does not come by
@@ -303,6 +315,12 @@ impl Deadlines {
         let granted = grant.index;
         let (due, since, stream, relied_on) = (deadline, now_ms, 0, 0);
         self.set(id, Lease { granted, ttl_ms, deadline, due, note, since, noted, handed_out, stream, relied_on });
+    }
+
+    fn inherited(&mut self, id: LeaseId, now_ms: u64) {
+        if let Some(lease) = self.leases.get_mut(&id) {
+            lease.relied_on = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT);
+        }
     }
 
     /// The lease to hand out next. One that was handed out before has its place among those on their way already, so what

@@ -80,7 +80,12 @@ impl Keeper {
                 LeaseEffect::Noted { id, noted, term, number } => {
                     inner.expiry.noted(id, noted, (own == Some(term)).then_some(number), now_ms);
                 }
-                LeaseEffect::Granted { id, grant } => inner.expiry.granted(id, grant, now_ms),
+                LeaseEffect::Granted { id, grant, term } => {
+                    inner.expiry.granted(id, grant, now_ms);
+                    if own != Some(term) {
+                        inner.expiry.inherited(id, now_ms);
+                    }
+                }
                 LeaseEffect::Revoked { id } => {
                     inner.expiry.revoked(id);
                     revoked = true;

@@ -11,6 +11,9 @@
 //! leader would count from before the renewal. Its renewal waits here until the note that takes it back is applied
 //! ([`LeaseDesk::settled`]).
 //!
+//! A session may be granted, and renewed, by a member that applies sooner than its leader. Then step 1 finds no lease, and step 3
+//! makes up for it: otherwise the leader would not know the stream that it answers, and end the session when an older one breaks.
+//!
 //! *Why.* A later leader was elected after step 1, so it gave the lease its full time, and more, from later on than the
 //! renewal did; what it may find noted was noted after the renewal, and counts it in. And who asks after a revocation was acknowledged is told of it, because the revocation is below the
 //! round's index. What finds no answer is dropped: who asked asks again (`asks`).
@@ -28,7 +31,7 @@ use std::{
 use super::{
     keeper::Keeper,
     mailbox::Ticket,
-    message::{LeaseAnswer, LeaseAsk, LeaseTime},
+    message::{LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish},
     thread::lock,
 };
 use crate::types::{LeaseId, MemberId, Term};
@@ -121,8 +124,12 @@ impl LeaseDesk {
 fn answer(keeper: &Keeper, now_ms: u64, pending: Pending, told: &mut Vec<Told>) -> bool {
     let LeaseAsk { ticket, id, wish } = pending.asked.ask;
     let renew = wish.renews();
-    let found =
-        keeper.with(pending.term, |expiry| (!renew || expiry.is_settled(id)).then(|| look(expiry, id, renew, now_ms)));
+    let found = keeper.with(pending.term, |expiry| {
+        if matches!(wish, LeaseWish::Renew { stream } if expiry.has_missed(id, stream)) {
+            wish.carry_out(expiry, id, now_ms);
+        }
+        (!renew || expiry.is_settled(id)).then(|| look(expiry, id, renew, now_ms))
+    });
     match found {
         Ok(Some(lease)) => told.push(Told { to: pending.asked.by, answer: LeaseAnswer { ticket, lease } }),
         Ok(None) => return false,

@@ -34,6 +34,8 @@ mod schedules;
 #[cfg(test)]
 mod scripts;
 #[cfg(test)]
+mod sessions;
+#[cfg(test)]
 mod threads;
 #[cfg(test)]
 mod waiting;

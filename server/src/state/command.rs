@@ -60,7 +60,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::Txn(r) => txn::apply(work, r).map(Reply::Txn),
         Kind::Compact(r) if r.automatic && terms.are_two() => Ok(Reply::Done),
         Kind::Compact(r) => compact(work, Revision(r.revision)),
-        Kind::LeaseGrant(r) => lease_grant(work, r),
+        Kind::LeaseGrant(r) => lease_grant(work, r, terms),
         Kind::LeaseRevoke(r) => lease_revoke(work, r),
         Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
         Kind::LeaseCheckpoint(r) => Ok(lease_checkpoint(work, r, terms)),
@@ -217,7 +217,7 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
     Ok(Reply::Compact(pb::CompactionResponse { header: header(work.at().revision) }))
 }
 
-fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant) -> Result<Reply, Error> {
+fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Result<Reply, Error> {
     let id = LeaseId(r.id);
     if work.begin_op() {
         if id == LeaseId::NONE {
@@ -233,7 +233,7 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant) -> Result<Reply, Erro
         // have run out before it was granted.
         let grant = lease::Grant { ttl_ms: r.ttl_ms.max(1_000), index: work.index() };
         lease::grant(work.batch(), id, grant);
-        work.leases.push(LeaseEffect::Granted { id, grant });
+        work.leases.push(LeaseEffect::Granted { id, grant, term: terms.committed });
     }
     work.end_op();
     Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {

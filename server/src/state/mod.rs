@@ -164,9 +164,11 @@ pub enum Events {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEffect {
+    /// By an entry of that term.
     Granted {
         id: LeaseId,
         grant: Grant,
+        term: Term,
     },
     Revoked {
         id: LeaseId,

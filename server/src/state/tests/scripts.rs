@@ -240,7 +240,7 @@ fn show(applied: &Applied) -> String {
     }
     for effect in &applied.effects.leases {
         let _ = match effect {
-            LeaseEffect::Granted { id, grant } => writeln!(out, "  lease {id} lives {} ms", grant.ttl_ms),
+            LeaseEffect::Granted { id, grant, .. } => writeln!(out, "  lease {id} lives {} ms", grant.ttl_ms),
             LeaseEffect::Revoked { id } => writeln!(out, "  lease {id} is gone"),
             LeaseEffect::Noted { id, noted, number, .. } => {
                 writeln!(out, "  note {number}: lease {id} {}", if *noted { "is shorter" } else { "is whole again" })
