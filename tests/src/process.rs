@@ -584,6 +584,12 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
-        let _ = (kill_process(Pid::from_child(&self.0), Signal::TERM), self.0.wait());
+        end_tracer(&mut self.0);
     }
+}
+
+/// Asks strace to let go, and kills it if it does not: when its process ends at that moment, it may wait for it for ever.
+pub(crate) fn end_tracer(tracer: &mut Child) {
+    const LETS_GO: Duration = Duration::from_secs(10);
+    let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, LETS_GO));
 }

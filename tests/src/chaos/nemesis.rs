@@ -130,7 +130,7 @@ impl<'a> Nemesis<'a> {
             Fault::Links(rule, pairs) => self.network.rule(*rule, pairs, false)?,
             Fault::Swallow(victims) => victims.iter().for_each(|n| Network::swallow(&self.cluster, *n, false)),
             Fault::Disk(n, _) => {
-                self.machines[*n].disk.cure()?;
+                self.machines[*n].disk.cure();
                 self.machines[*n].refuses = false;
             }
             Fault::Clock(..) | Fault::Transfers(_) | Fault::Replace { .. } | Fault::Roll(_) => {}

@@ -16,9 +16,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use rand::Rng;
-use rustix::process::{Pid, Signal, kill_process};
 
 use shim::Shim;
+
+use crate::process::end_tracer;
 
 /// What is wrong with a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +83,7 @@ impl Disk {
     /// # Errors
     /// If the tracer does not start.
     pub fn ail(&mut self, ailment: Ailment, user: u32) -> Result<()> {
-        self.cure()?;
+        self.cure();
         match &mut self.kind {
             Kind::Shim { shim, .. } => shim.state().ailment = Some(ailment),
             Kind::Own { tracer } => {
@@ -103,20 +104,15 @@ impl Disk {
     }
 
     /// It is well again.
-    ///
-    /// # Errors
-    /// If the tracer cannot be waited for.
-    pub fn cure(&mut self) -> Result<()> {
+    pub fn cure(&mut self) {
         match &mut self.kind {
             Kind::Shim { shim, .. } => shim.state().ailment = None,
             Kind::Own { tracer } => {
                 if let Some(mut tracer) = tracer.take() {
-                    kill_process(Pid::from_child(&tracer), Signal::TERM)?;
-                    tracer.wait()?;
+                    end_tracer(&mut tracer);
                 }
             }
         }
-        Ok(())
     }
 
     /// Forgets what it may forget, and is well again; how many files lost something. To be called when it was
@@ -140,6 +136,6 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // A tracer ends with its member too.
-        let _ = self.cure();
+        self.cure();
     }
 }
