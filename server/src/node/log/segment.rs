@@ -15,7 +15,7 @@ use crate::types::{LogIndex, Term};
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVLOG";
 pub(super) const VERSION: u32 = 1;
-const PAGE: usize = 4096;
+pub(super) const PAGE: usize = 4096;
 /// Where records begin.
 pub(super) const RECORDS: u64 = 3 * PAGE as u64;
 const HEADER_LEN: usize = 80;

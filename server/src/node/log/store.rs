@@ -11,7 +11,7 @@ use super::{
     reader::{LogReader, Shared},
     record::{self, Meta},
     recover::{self, Judged, TornTail},
-    segment::{Header, Mark, RECORDS},
+    segment::{Header, Mark, PAGE, RECORDS},
     spare::Spares,
 };
 use crate::{
@@ -91,7 +91,7 @@ impl<I: LogIo> LogStore<I> {
     /// See [`OpenError`]. Unless it is [`OpenError::Failed`], no file was changed.
     pub fn open(io: I, options: LogOptions) -> Result<(Self, Recovered), OpenError> {
         let size = options.segment_bytes;
-        if size < LogOptions::MIN_SEGMENT_BYTES || !size.is_multiple_of(4096) || u32::try_from(size).is_err() {
+        if size < LogOptions::MIN_SEGMENT_BYTES || !size.is_multiple_of(PAGE as u64) || u32::try_from(size).is_err() {
             return Err(OpenError::SegmentSize(size));
         }
         let io = Arc::new(io);
@@ -138,7 +138,7 @@ impl<I: LogIo> LogStore<I> {
         let (meta, epoch) = (store.meta(store.last().next(), store.last_term()), store.hard.now().epoch);
         let mut buffer = Vec::with_capacity(record::OPENED_LEN);
         let chain = record::write_opened(&mut buffer, meta, epoch, store.active.chain);
-        store.write(&buffer, chain)?;
+        store.write(&mut buffer, chain)?;
         store.write_mark()?;
         let index = store.shared.index();
         let recovered = Recovered {
@@ -392,7 +392,7 @@ impl<I: LogIo> LogStore<I> {
             chain = after;
         }
         if taken > 0 {
-            self.write(&buffer, chain)?;
+            self.write(&mut buffer, chain)?;
             // Only now can a reader see them: what it reads is durable.
             let mut index = self.shared.index_mut();
             for record in &records {
@@ -405,11 +405,18 @@ impl<I: LogIo> LogStore<I> {
     }
 
     /// The one write and the one sync of a batch. The mark that goes with it names what was synced before.
-    fn write(&mut self, records: &[u8], chain: u32) -> Result<(), LogFailed> {
+    ///
+    /// A page that is begun is filled up with zeros. To change a part of one that is not in its cache the kernel would read it
+    /// first, while clients wait, and a file that is used again has often left the cache.
+    fn write(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
         if self.wants_mark() {
             self.send_mark()?;
         }
         let active = &mut self.active;
+        let (length, left_of_page) = (records.len(), (active.end.wrapping_neg() % PAGE as u64) as usize);
+        if length > left_of_page {
+            records.resize(left_of_page + (length - left_of_page).next_multiple_of(PAGE), 0);
+        }
         let write = self.io.write_at(&active.file.file, active.end, records);
         write.map_err(|source| active.failed("write", source))?;
         if !mutants::is(Mutant::AckBeforeFsync) {
@@ -417,9 +424,9 @@ impl<I: LogIo> LogStore<I> {
             let synced = sync().or_else(|error| if mutants::is(Mutant::SyncedAgain) { sync() } else { Err(error) });
             synced.map_err(|source| active.failed("sync", source))?;
         }
-        active.end += records.len() as u64;
+        active.end += length as u64;
         active.chain = chain;
-        self.spares.owe(records.len() as u64);
+        self.spares.owe(length as u64);
         Ok(())
     }
 
