@@ -1,28 +1,62 @@
 //! Large files go in small steps.
 //!
 //! A file system that tells its disk of free space (`discard`) does so for all of a file at once, and whoever syncs
-//! anything meanwhile waits: half a second for 700 MB. Steps of 4 MiB are not felt.
+//! anything meanwhile waits: half a second for 700 MB. So a file loses its name at once, and its length bit by bit
+//! (decision 040). Nothing waits here where space is short, and a process that ends leaves nothing behind.
 
 use std::{
     fs::{self, File, OpenOptions},
     io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::{
+        LazyLock,
+        mpsc::{self, SyncSender},
+    },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-const STEP: u64 = 4 << 20;
-/// With it, 400 MB/s at most.
-const REST: Duration = Duration::from_millis(10);
+/// One to three milliseconds of a disk that is told.
+const STEP: u64 = 1 << 20;
+/// Rests are so many times as long as the step before them.
+const REST: u32 = 9;
+/// With it, some 35 MB a second at least.
+const LONGEST_REST: Duration = Duration::from_millis(25);
+/// Files that wait for their turn, each with a descriptor. More go as a whole.
+pub const MOST_WAITING: usize = 256;
+/// A file goes as a whole if less is free than this: four times what makes a member refuse growth (`node::space`).
+const AMPLE: u64 = 1 << 30;
 
-/// Removes a file: its name is gone at once, and its space comes back in the background.
+/// To the one thread that shrinks files. If it cannot be started, nobody listens, and files go as a whole.
+static WAITING: LazyLock<SyncSender<File>> = LazyLock::new(|| {
+    let (waiting, files) = mpsc::sync_channel(MOST_WAITING);
+    let _ =
+        thread::Builder::new().name("removal".to_owned()).spawn(move || files.iter().for_each(|file| shrink(&file)));
+    waiting
+});
+
+/// Removes a file: its name is gone at once, and its space comes back in the background. Who still has it open finds it shorter.
 ///
 /// # Errors
 /// If there is no such file, or it may not be removed.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    let file = unlink(path)?;
-    thread::Builder::new().name("removal".to_owned()).spawn(move || shrink(&file))?;
-    Ok(())
+    unlink(path).map(let_go)
+}
+
+/// Keeps the space of a file that somebody else is about to remove, for [`let_go`].
+///
+/// # Errors
+/// If there is no such file, or it may not be written.
+pub fn hold(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).open(path)
+}
+
+/// Closes a file that was held. If it has no name any more, its space comes back in the background.
+pub fn let_go(file: File) {
+    if worth_shrinking(&file).is_some() {
+        let _ = WAITING.try_send(file);
+    }
 }
 
 /// Removes the files in a folder, and the folder unless it holds others, in the background. `done` hears how it went.
@@ -43,27 +77,31 @@ pub fn remove_files(folder: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 
 }
 
 fn unlink(path: &Path) -> io::Result<File> {
-    let file = OpenOptions::new().write(true).open(path)?;
+    let file = hold(path)?;
     fs::remove_file(path)?;
     Ok(file)
 }
 
+/// Its length. A file that still has a name is somebody's: a copy of the folder by hard links, say.
+fn worth_shrinking(file: &File) -> Option<u64> {
+    let (found, disk) = (file.metadata().ok()?, rustix::fs::fstatvfs(file).ok()?);
+    let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= AMPLE;
+    (found.nlink() == 0 && found.len() > STEP && is_ample).then_some(found.len())
+}
+
 /// A failure is none: the file goes as a whole when it is closed.
 fn shrink(file: &File) {
-    let mut length = file.metadata().map_or(0, |metadata| metadata.len());
-    while length > STEP {
-        length -= STEP;
-        if file.set_len(length).is_err() {
+    while let Some(length) = worth_shrinking(file) {
+        let began = Instant::now();
+        if file.set_len(length - STEP).is_err() {
             return;
         }
-        thread::sleep(REST);
+        thread::sleep((began.elapsed() * REST).min(LONGEST_REST));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-
     use super::*;
 
     #[test]
@@ -86,5 +124,18 @@ mod tests {
             let _ = fs::remove_dir(folder.join("folder"));
         }
         assert_eq!(remove_file(&folder).expect_err("it is gone").kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn only_a_file_without_a_name_is_made_shorter() {
+        let temp = tempfile::tempdir().expect("a folder");
+        let (path, link) = (temp.path().join("file"), temp.path().join("link"));
+        File::create(&path).expect("a file").set_len(3 * STEP + 1).expect("its length");
+        fs::hard_link(&path, &link).expect("another name");
+        for (name, left) in [(path, 3 * STEP + 1), (link, 1)] {
+            let file = unlink(&name).expect("removed");
+            shrink(&file);
+            assert_eq!(file.metadata().expect("it is open").len(), left, "on a disk with a GiB to spare");
+        }
     }
 }

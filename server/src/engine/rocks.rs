@@ -153,7 +153,7 @@ impl Rocks {
         let path = &self.folder.path;
         let listed = self.db().live_files().map_err(|error| OpenError::new(path, &error))?;
         for table in &listed {
-            let file = path.join(table.name.trim_start_matches('/'));
+            let file = self.path_of(table);
             match std::fs::metadata(&file) {
                 Ok(found) if found.len() == table.size as u64 => {}
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(OpenError::io(&file, &error)),
@@ -175,6 +175,10 @@ impl Rocks {
     /// Another store has its place: its folder goes with the last who reads it.
     pub(super) fn retire(&self) {
         self.folder.retired.store(true, Ordering::Relaxed);
+    }
+
+    fn path_of(&self, table: &LiveFile) -> PathBuf {
+        self.folder.path.join(table.name.trim_start_matches('/'))
     }
 
     fn db(&self) -> &DB {
@@ -228,10 +232,18 @@ impl Rocks {
     pub(super) fn drop_history(&self, floor: Revision) {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor) else { return };
-        // RocksDB drops the files that lie within both bounds, the upper one *included*: it must be a key that may go.
+        let last = last.encode();
+        let goes = |file: &LiveFile| {
+            file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
+        };
+        // RocksDB would free them all at once. One that cannot be held goes that way.
+        let tables = self.live_files().into_iter().filter(goes).take(removal::MOST_WAITING);
+        let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
+        // It drops the files that lie within both bounds, the upper one *included*: that must be a key that may go.
         self.db()
-            .delete_file_in_range_cf(self.family(Family::Log), FIRST.encode(), last.encode())
+            .delete_file_in_range_cf(self.family(Family::Log), &FIRST.encode(), &last)
             .unwrap_or_else(|error| failed("drop history", &error));
+        held.into_iter().for_each(removal::let_go);
     }
 
     pub(super) fn stale(&self, floor: Revision) -> Vec<Piece> {

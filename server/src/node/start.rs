@@ -486,7 +486,7 @@ pub(super) fn take_up(
 ) -> Result<Whole, StartError> {
     let stored = dir.identity();
     let options = LogOptions { segment_bytes: config.log_segment_bytes, ..dir.log_options() };
-    let (log, recovered) = LogStore::open(file_io(config, dir, &dir.log_dir()), options)?;
+    let (log, recovered) = LogStore::open(file_io(config, dir, &dir.log_dir()).of_large_files(), options)?;
     if let Some(torn) = &recovered.torn {
         tracing::info!(target: "conclave", ?torn, "cut what was not finished when this member stopped");
     }

@@ -8,7 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{config::Config, places::Places};
 
-/// Held back beside the store's files: for members (256 connections each way at most), probes and the log.
+/// Held back beside the store's files: for members (256 connections each way at most), files that are being removed (256), probes
+/// and the log.
 const OTHERS: u64 = 1024;
 
 /// Room for clients: as many as the operator wants, if there are descriptors for them.

@@ -122,18 +122,21 @@ impl<I: LogIo> LogReader<I> {
     }
 
     /// The records of an extent, checked again on every read: bits rot on disks that were sound at the start. `None`
-    /// if the file was put to another use meanwhile.
+    /// if the file was removed or put to another use meanwhile.
     fn load(&self, found: &Found<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
         let extent = &found.extent;
         let mut buf = vec![0; extent.bytes as usize];
-        let read = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf);
-        read.map_err(|source| LogFailed::new("read", &found.file.name, source))?;
+        if let Err(source) = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf) {
+            // A file that was removed gets shorter under those who have it open.
+            return self.unless_gone(found, |_| LogFailed::new("read", &found.file.name, source).into());
+        }
         let buf = Bytes::from(buf);
         let (mut entries, mut at, mut chain) = (Vec::new(), 0, extent.chain);
         while at < buf.len() {
             let rest = &buf[at..];
             let Parsed::Record(record) = record::parse(rest, segment::tag(extent.generation), rest.len(), chain) else {
-                return self.gone_or_rotten(found);
+                let rotten = |index: &Index<_>| ReadError::Rotten(Box::new(index.rotten(extent, Damage::Record)));
+                return self.unless_gone(found, rotten);
             };
             entries.extend(record.entries(&buf, at));
             chain = record.chain;
@@ -142,12 +145,41 @@ impl<I: LogIo> LogReader<I> {
         Ok(Some(entries))
     }
 
-    fn gone_or_rotten(&self, found: &Found<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
+    /// What went wrong with an extent counts only if it is still a part of the log.
+    fn unless_gone(
+        &self,
+        found: &Found<I::File>,
+        error: impl FnOnce(&Index<I::File>) -> ReadError,
+    ) -> Result<Option<Vec<LogEntry>>, ReadError> {
         let index = self.shared.index();
         let now = index.find(found.extent.first).map(|now| now.extent);
         if now.is_some_and(|now| now.generation == found.extent.generation && now.offset == found.extent.offset) {
-            return Err(ReadError::Rotten(Box::new(index.rotten(&found.extent, Damage::Record))));
+            return Err(error(&index));
         }
         Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::log::{EntryKind, HardState, LogBatch, LogOptions, LogStore, RealIo};
+
+    #[test]
+    fn a_file_that_got_shorter_is_a_failure_only_while_the_log_has_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let options = LogOptions { segment_bytes: LogOptions::MIN_SEGMENT_BYTES, log_id: 1, must_exist: false };
+        let (mut store, _) = LogStore::open(RealIo::new(folder.path()), options).expect("a log");
+        let entry =
+            LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: Bytes::from_static(b"data") };
+        let hard_state = Some(HardState { term: Term(1), ..HardState::default() });
+        let batch = LogBatch { hard_state, entries: vec![entry], ..LogBatch::default() };
+        assert_eq!(store.persist(&batch).expect("written").last_index(), LogIndex(1));
+        let reader = store.reader();
+        let found = reader.find(LogIndex(1), LogIndex(2)).expect("it is there");
+        found.file.file.set_len(0).expect("shorter");
+        assert!(matches!(reader.load(&found), Err(ReadError::Failed(_))));
+        store.reset(LogIndex(5), Term(1)).expect("begun anew");
+        assert!(matches!(reader.load(&found), Ok(None)));
     }
 }

@@ -42,7 +42,7 @@ impl<I: LogIo> Spares<I> {
             self.whole.push_back(file);
             return Ok(());
         }
-        // The removal need not be durable: the file would come back as one that no segment uses.
+        // The removal need not be durable: the file would come back, whole or shorter, as one that no segment uses.
         self.io.unlink(&file.name).map_err(|source| LogFailed::new("remove", &file.name, source))
     }
 
