@@ -7,10 +7,13 @@
 //! *A newcomer, a backup.* Three members hold a state; puts arrive at a quarter of their peak. Their p99, while a learner
 //! gets the whole state and is promoted, or while a backup is taken from a follower, is set against the p99 of the same
 //! puts while all is quiet. Both are measured in turn, several times, and the median of the ratios counts.
+//!
+//! A fourth member on the same cores and the same disk slows the three down even when it has nothing to copy. So a newcomer is
+//! measured *apart* too, as near to a machine of its own as one machine allows: its folder is in memory, and it runs last.
 
 use std::{
     fmt::Write as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
@@ -32,7 +35,7 @@ use crate::{
     writers::Writers,
 };
 
-pub const CASES: [&str; 6] = ["move", "newcomer", "backup", "snapshot", "mirror", "compaction"];
+pub const CASES: [&str; 7] = ["move", "newcomer", "apart", "backup", "snapshot", "mirror", "compaction"];
 /// Who writes while leadership moves.
 const WRITERS: usize = 64;
 /// Acknowledged writes between two moves: the gap of one must not be that of the next.
@@ -52,7 +55,7 @@ pub struct Plan {
     pub state_mb: u64,
     /// Seconds of a quiet stretch: as long as a copy takes, so that both see as many flushes, and as many moods of the disk.
     pub seconds: u32,
-    /// Where backups go.
+    /// Where backups go, and the folders of members that stand in for another machine.
     pub backup_to: PathBuf,
     pub rounds: u32,
     /// Some of the [`CASES`]; all of them if empty.
@@ -144,7 +147,9 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             let generator = Generator::start(&cluster.urls(), rate)?;
             generator.warm().await;
             let before = cpu::stolen()?;
-            let took = work(&mut cluster, plan, name).await?;
+            let elsewhere = tempfile::tempdir_in(&plan.backup_to)
+                .with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
+            let took = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
             let after = cpu::stolen()?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
@@ -153,10 +158,13 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
                 "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": (after[0] - before[0]) / (after[1] - before[1]),
+                "quiet_cores": (quiet.server_cpu_us + quiet.client_cpu_us) * quiet.ops_per_s / 1e6,
             });
             if name == "newcomer" {
                 let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
                 round["four_ratio"] = json!(measure(&four, OPEN, Some(rate), plan.seconds)?.p99_ms / quiet.p99_ms);
+            }
+            if ["newcomer", "apart"].contains(&name) {
                 go(&mut cluster).await?;
             }
             eprintln!("{name:<9} {round}");
@@ -175,11 +183,23 @@ fn all(cluster: &Growing) -> Target<'_> {
     Target { servers, endpoints: cluster.urls() }
 }
 
-/// Seconds from the operator's first word until the newcomer votes and serves.
-pub(super) async fn come(cluster: &mut Growing) -> Result<f64> {
+/// What a server runs under that stands in for another machine.
+fn last_in_line() -> Vec<String> {
+    vec!["nice".into(), "-19".into()]
+}
+
+/// Seconds from the operator's first word until the newcomer votes and serves. `apart`: its folder, if it stands in for another
+/// machine.
+pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<f64> {
     let began = Instant::now();
     let leader = cluster.leader().await?;
-    let n = cluster.add(leader, true).await?;
+    let n = cluster.plan_added(leader, true).await?;
+    if let Some(folder) = apart {
+        let member = &mut cluster.members[n];
+        folder.clone_into(&mut member.data_dir);
+        (member.options.data_dir, member.options.under) = (Some(folder.to_owned()), last_in_line());
+    }
+    cluster.spawn(n)?;
     let id = cluster.table(leader).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
     let mut tries = tokio::time::interval(TRY);
     loop {
@@ -215,17 +235,15 @@ pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
     Ok(())
 }
 
-/// Seconds of one of the [`CASES`].
-async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
+/// Seconds of one of the [`CASES`]. `to`: for what belongs on another machine.
+async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
     let follower = cluster.members[(cluster.leader().await? + 1) % 3].client.to_string();
-    let folder =
-        tempfile::tempdir_in(&plan.backup_to).with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
-    let (mut command, to) = (Command::new(conclavectl()?), folder.path().join("copy"));
+    let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &follower, "--command-timeout", "600s"]);
     let destination;
     match name {
-        "newcomer" => {
-            let took = come(cluster).await?;
+        "newcomer" | "apart" => {
+            let took = come(cluster, (name == "apart").then_some(to)).await?;
             let mut newcomer = cluster.client(cluster.members.len() - 1).await?;
             let status = newcomer.maintenance.status(pb::StatusRequest {}).await?.into_inner();
             return plan.was_copied(status.db_size.try_into()?).map(|()| took);
@@ -236,21 +254,20 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str) -> Result<f64> {
             return tokio::join!(answered, lasting(plan.seconds)).0;
         }
         "mirror" => {
-            // It stands in for another machine.
-            let (under, flags) = (vec!["nice".into(), "-19".into()], vec![ROOMY.into()]);
+            let (under, flags) = (last_in_line(), vec![ROOMY.into()]);
             destination = Server::start(
                 Kind::Conclave,
-                &Options { data_dir: Some(to.clone()), under, flags, ..Options::default() },
+                &Options { data_dir: Some(to.to_owned()), under, flags, ..Options::default() },
             )?;
             command.args(["mirror", "--prefix=state", "--finish", &destination.url()])
         }
-        _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(&to),
+        _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(to),
     };
     let began = Instant::now();
     let output = tokio::task::spawn_blocking(move || command.output()).await??;
     ensure!(output.status.success(), "conclavectl: {}", String::from_utf8_lossy(&output.stderr));
     let took = began.elapsed().as_secs_f64();
-    if to.is_file() {
+    if name != "mirror" {
         plan.was_copied(to.metadata()?.len())?;
     }
     Ok(took)
@@ -288,12 +305,13 @@ pub fn markdown(result: &Value) -> String {
         let _ = writeln!(
             out,
             "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
-             Newcomer: from `member add --learner` until it votes. Backup (an archive), snapshot (etcd's file) and mirror: \
+             Newcomer: from `member add --learner` until it votes. Apart: the same, with its folder where backups go and \
+             the lowest priority, in place of a machine of its own. Backup (an archive), snapshot (etcd's file) and mirror: \
              by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
              Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds. Stolen: the part of the cores' time that a \
              hypervisor gave to others during the copy.\n\n\
-             | copy | puts/s | quiet p99 | p99 meanwhile | ratio, median | each | took, s | stolen, % |\n\
-             |---|--:|--:|--:|--:|---|--:|--:|",
+             | copy | puts/s | cores that they take | quiet p99 | p99 meanwhile | ratio, median | each | took, s | stolen, % |\n\
+             |---|--:|--:|--:|--:|--:|---|--:|--:|",
             result["state_mb"],
             text("backup_to"),
             result["seconds"],
@@ -310,9 +328,10 @@ fn rows(copies: &[Value]) -> String {
         let each: Vec<_> = rounds.iter().map(|round| format!("{:.2}", figure(round, "ratio"))).collect();
         let _ = writeln!(
             out,
-            "| {} | {:.0} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {:.0} |",
+            "| {} | {:.0} | {:.1} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {:.0} |",
             case["case"].as_str().unwrap_or_default(),
             figure(case, "rate"),
+            median(&rounds, "quiet_cores"),
             median(&rounds, "quiet_p99_ms"),
             median(&rounds, "busy_p99_ms"),
             figure(case, "p99_ratio_median"),

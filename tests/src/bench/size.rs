@@ -95,7 +95,7 @@ async fn grow(cluster: &mut Growing, from: u64, gib: u64) -> Result<Value> {
     });
     let (backup, get, list) = (backup.await?, read(&mut client, keys, 1).await?, read(&mut client, keys, 500).await?);
     let disk = client.maintenance.status(pb::StatusRequest {}).await?.into_inner().db_size;
-    let newcomer = come(cluster).await?;
+    let newcomer = come(cluster, None).await?;
     let row = json!({
         "gib": gib, "disk_gib": disk as f64 / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb), "restart_s": restart,
         "get_ms": get, "list_ms": list, "compaction_ms": compaction * 1e3, "backup_s": backup / gib as f64,

@@ -25,7 +25,7 @@ struct Args {
     /// Seconds of each quiet stretch: as long as a copy takes.
     #[arg(long, default_value_t = 45)]
     seconds: u32,
-    /// Where backups go. In memory: three members share one disk here, and a backup is not meant to lie beside its member.
+    /// Where backups go, and a newcomer that is apart. In memory: three members share one disk here, and a backup is not meant to lie beside its member.
     #[arg(long, default_value = "/dev/shm")]
     backup_to: PathBuf,
     #[arg(long, default_value_t = 3)]
