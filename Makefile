@@ -69,7 +69,7 @@ catchup: ## A member that comes back a million entries behind, or behind a cut l
 
 changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup, snapshot, mirror and compaction of it: what clients feel of each
 	@scripts/measure.sh changes --etcd --out docs/benchmarks
-	@scripts/measure.sh changes
+	@scripts/measure.sh changes --mixed --only newcomer,backup --out docs/benchmarks; mixed=$$?; scripts/measure.sh changes && exit $$mixed
 
 leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it
 	@scripts/measure.sh leases

@@ -79,11 +79,16 @@ pub(super) struct Generator {
 }
 
 impl Generator {
+    /// Of puts.
     pub(super) fn start(endpoints: &[String], rate: f64) -> Result<Self> {
+        Self::of(OPEN, endpoints, rate)
+    }
+
+    pub(super) fn of(load: Load, endpoints: &[String], rate: f64) -> Result<Self> {
         let mut command = Command::new(peers()?.join("loadgen"));
-        command.args(["-endpoint", &endpoints.join(","), "-load", OPEN.load, "-until-eof"]);
-        command.args(["-clients", &OPEN.clients.to_string(), "-keys", &OPEN.keys.to_string()]);
-        command.args(["-value", &OPEN.value.to_string(), "-rate", &format!("{rate:.0}")]);
+        command.args(["-endpoint", &endpoints.join(","), "-load", load.load, "-until-eof"]);
+        command.args(["-clients", &load.clients.to_string(), "-keys", &load.keys.to_string()]);
+        command.args(["-value", &load.value.to_string(), "-rate", &format!("{rate:.0}")]);
         command.args(["-warmup", "1s", "-duration", &format!("{}s", PATIENCE.as_secs())]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         Ok(Self { child: command.spawn().context("the load generator")? })

@@ -4,9 +4,10 @@
 //! *Moves.* 64 clients write as fast as they are answered, to all three members, while leadership goes round. A gap is the
 //! longest time without any acknowledged write, from before the move to some writes after it.
 //!
-//! *A newcomer, a backup.* Three members hold a state; puts arrive at a quarter of their peak. Their p99, while a learner
-//! gets the whole state and is promoted, or while a backup is taken from a follower, is set against the p99 of the same
-//! puts while all is quiet. Both are measured in turn, several times, and the median of the ratios counts.
+//! *A newcomer, a backup.* Three members hold a state; puts arrive at a quarter of their peak, or as a tenth of 1,000 requests a
+//! second. Their p99, while a learner gets the whole state and is promoted, or while a backup is taken from a follower, is set
+//! against the p99 of the same puts while all is quiet. Both are measured in turn, several times, and the median of the ratios
+//! counts.
 //!
 //! A fourth member on the same cores and the same disk slows the three down even when it has nothing to copy. So a newcomer is
 //! measured *apart* too, as near to a machine of its own as one machine allows: its folder is in memory, and it runs last.
@@ -26,7 +27,7 @@ use super::{
     ROOMY,
     background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
     commit, cpu, machine, rank,
-    sample::{Target, measure},
+    sample::{Load, Target, measure},
 };
 use crate::{
     cluster::Cluster,
@@ -42,6 +43,8 @@ const WRITERS: usize = 64;
 const BETWEEN: usize = 2_000;
 /// One value of the state that is copied.
 const VALUE: usize = 1_024;
+/// Puts and linearizable gets a second of the mixed load.
+const MIXED: (f64, f64) = (100.0, 900.0);
 /// Seconds in which the peak is found.
 const PEAK_SECONDS: u32 = 10;
 /// How often a newcomer's promotion is tried. Each try connects to all members: every 50 ms that took a tenth of a core.
@@ -53,6 +56,8 @@ pub struct Plan {
     pub kind: Kind,
     pub moves: usize,
     pub state_mb: u64,
+    /// Nine gets to a put, 1,000 a second, instead of puts at a quarter of the peak.
+    pub mixed: bool,
     /// Seconds of a quiet stretch: as long as a copy takes, so that both see as many flushes, and as many moods of the disk.
     pub seconds: u32,
     /// Where backups go, and the folders of members that stand in for another machine.
@@ -83,7 +88,8 @@ pub fn run(plan: &Plan) -> Result<Value> {
     let copies = if cases.is_empty() { Vec::new() } else { runtime.block_on(copies(plan, &cases))? };
     Ok(json!({
         "server": plan.kind.name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
-        "backup_to": plan.backup_to, "machine": machine(), "commit": commit(), "moves": moves, "copies": copies,
+        "mixed": plan.mixed, "backup_to": plan.backup_to, "machine": machine(), "commit": commit(),
+        "moves": moves, "copies": copies,
     }))
 }
 
@@ -127,7 +133,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
     let mut cluster = Growing::found(plan.kind, 3, &[ROOMY]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
-    let rate = peak / 4.0;
+    let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };
     // The history of the filling goes while nothing is measured.
     forget(&cluster.urls()[0]).await?;
     measure(&all(&cluster), OPEN, Some(rate), PEAK_SECONDS)?;
@@ -139,6 +145,11 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
                 fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
             } else {
                 forget(&cluster.urls()[0]).await?;
+            }
+            let gets = || Generator::of(Load { load: "get", ..OPEN }, &cluster.urls(), MIXED.1);
+            let readers = plan.mixed.then(gets).transpose()?;
+            if let Some(readers) = &readers {
+                readers.warm().await;
             }
             let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
             if name != "compaction" {
@@ -164,6 +175,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
                 let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
                 round["four_ratio"] = json!(measure(&four, OPEN, Some(rate), plan.seconds)?.p99_ms / quiet.p99_ms);
             }
+            round["gets"] = json!(readers.map(Generator::finish).transpose()?);
             if ["newcomer", "apart"].contains(&name) {
                 go(&mut cluster).await?;
             }
@@ -302,9 +314,14 @@ pub fn markdown(result: &Value) -> String {
     }
     let copies = result["copies"].as_array().map_or(&[][..], Vec::as_slice);
     if !copies.is_empty() {
+        let rate = if result["mixed"] == true {
+            "a tenth of 1,000 requests a second, the rest gets"
+        } else {
+            "a quarter of the peak"
+        };
         let _ = writeln!(
             out,
-            "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at a quarter of the peak (open loop). \
+            "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at {rate} (open loop). \
              Newcomer: from `member add --learner` until it votes. Apart: the same, with its folder where backups go and \
              the lowest priority, in place of a machine of its own. Backup (an archive), snapshot (etcd's file) and mirror: \
              by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \

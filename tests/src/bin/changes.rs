@@ -22,6 +22,9 @@ struct Args {
     /// Size of the state that is copied, in megabytes.
     #[arg(long, default_value_t = 1_024)]
     state_mb: u64,
+    /// 100 puts and 900 gets a second, instead of puts at a quarter of the peak.
+    #[arg(long, conflicts_with = "etcd")]
+    mixed: bool,
     /// Seconds of each quiet stretch: as long as a copy takes.
     #[arg(long, default_value_t = 45)]
     seconds: u32,
@@ -54,11 +57,16 @@ fn main() -> Result<()> {
     let args = Args::parse();
     bench::must_be_measurable()?;
     let kind = if args.etcd { Kind::Etcd } else { Kind::Conclave };
-    let Args { moves, state_mb, seconds, rounds, backup_to, .. } = args;
-    let result = run(&Plan { kind, moves, state_mb, seconds, rounds, backup_to, only: args.only })?;
+    let Args { moves, state_mb, mixed, seconds, rounds, backup_to, .. } = args;
+    let result = run(&Plan { kind, moves, state_mb, mixed, seconds, rounds, backup_to, only: args.only })?;
     println!("{}", markdown(&result));
     if let Some(folder) = args.out {
-        write(&result, &markdown(&result), &folder, if args.etcd { "changes-etcd" } else { "changes" })?;
+        let name = match (args.etcd, mixed) {
+            (true, _) => "changes-etcd",
+            (_, true) => "changes-mixed",
+            _ => "changes",
+        };
+        write(&result, &markdown(&result), &folder, name)?;
     }
     if args.etcd {
         return Ok(());
