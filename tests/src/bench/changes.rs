@@ -9,7 +9,7 @@
 //! against the p99 of the same puts while all is quiet. Both are measured in turn, several times, and the median of the ratios
 //! counts.
 //!
-//! A fourth member on the same cores and the same disk slows the three down even when it has nothing to copy. So a newcomer is
+//! A newcomer that shares cores and disk with the three takes from them what one on another machine would not. So it is
 //! measured *apart* too, as near to a machine of its own as one machine allows: its folder is in memory, and it runs last.
 
 use std::{
