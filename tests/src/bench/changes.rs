@@ -151,7 +151,9 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             if let Some(readers) = &readers {
                 readers.warm().await;
             }
+            let before = cpu::stolen()?;
             let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
+            let quiet_stolen = stolen_since(before)?;
             if name != "compaction" {
                 forget(&cluster.urls()[0]).await?;
             }
@@ -161,14 +163,14 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             let elsewhere = tempfile::tempdir_in(&plan.backup_to)
                 .with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
             let took = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
-            let after = cpu::stolen()?;
+            let stolen = stolen_since(before)?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
             let p99 = number("p99_ms")?;
             let mut round = json!({
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
-                "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": (after[0] - before[0]) / (after[1] - before[1]),
+                "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": stolen, "quiet_stolen": quiet_stolen,
                 "quiet_cores": (quiet.server_cpu_us + quiet.client_cpu_us) * quiet.ops_per_s / 1e6,
             });
             if name == "newcomer" {
@@ -188,6 +190,12 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
         }));
     }
     Ok(cases)
+}
+
+/// The part of the cores' time that a hypervisor gave to others since [`cpu::stolen`] said this.
+fn stolen_since(before: [f64; 2]) -> Result<f64> {
+    let after = cpu::stolen()?;
+    Ok((after[0] - before[0]) / (after[1] - before[1]))
 }
 
 fn all(cluster: &Growing) -> Target<'_> {
@@ -223,7 +231,7 @@ pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<
             Err(status) => ensure!(began.elapsed() < PATIENCE, "it is not promoted: {status}"),
         }
     }
-    // It has its vote when it has the archive, and serves when that is put in.
+    // It serves when it has applied what was written meanwhile, and its promotion.
     while cluster.client(n).await?.kv.range(pb::RangeRequest { key: "-".into(), ..Default::default() }).await.is_err() {
         ensure!(began.elapsed() < PATIENCE, "it does not serve");
         tries.tick().await;
@@ -326,9 +334,9 @@ pub fn markdown(result: &Value) -> String {
              the lowest priority, in place of a machine of its own. Backup (an archive), snapshot (etcd's file) and mirror: \
              by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
              Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds. Stolen: the part of the cores' time that a \
-             hypervisor gave to others during the copy.\n\n\
+             hypervisor gave to others in each round, while quiet and during the copy.\n\n\
              | copy | puts/s | cores that they take | quiet p99 | p99 meanwhile | ratio, median | each | took, s | stolen, % |\n\
-             |---|--:|--:|--:|--:|--:|---|--:|--:|",
+             |---|--:|--:|--:|--:|--:|---|--:|---|",
             result["state_mb"],
             text("backup_to"),
             result["seconds"],
@@ -343,9 +351,11 @@ fn rows(copies: &[Value]) -> String {
     for case in copies {
         let rounds = case["rounds"].as_array().cloned().unwrap_or_default();
         let each: Vec<_> = rounds.iter().map(|round| format!("{:.2}", figure(round, "ratio"))).collect();
+        let stolen =
+            |round| format!("{:.0}/{:.0}", 100.0 * figure(round, "quiet_stolen"), 100.0 * figure(round, "stolen"));
         let _ = writeln!(
             out,
-            "| {} | {:.0} | {:.1} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {:.0} |",
+            "| {} | {:.0} | {:.1} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {} |",
             case["case"].as_str().unwrap_or_default(),
             figure(case, "rate"),
             median(&rounds, "quiet_cores"),
@@ -354,7 +364,7 @@ fn rows(copies: &[Value]) -> String {
             figure(case, "p99_ratio_median"),
             each.join(", "),
             figure(case, "took_s_median"),
-            100.0 * median(&rounds, "stolen"),
+            rounds.iter().map(stolen).collect::<Vec<_>>().join(", "),
         );
     }
     if let Some(rounds) =

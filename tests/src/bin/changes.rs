@@ -26,7 +26,7 @@ struct Args {
     #[arg(long, conflicts_with = "etcd")]
     mixed: bool,
     /// Seconds of each quiet stretch: as long as a copy takes.
-    #[arg(long, default_value_t = 45)]
+    #[arg(long, default_value_t = 50)]
     seconds: u32,
     /// Where backups go, and a newcomer that is apart. In memory: three members share one disk here, and a backup is not meant to lie beside its member.
     #[arg(long, default_value = "/dev/shm")]
