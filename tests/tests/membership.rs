@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use conclave_proto::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use conclave_server::{
     node::{JoinAnswer, JoinAsk},
     peer,
@@ -13,9 +14,10 @@ use conclave_tests::{
     cluster::{agree, eventually},
     etcdctl::Bare,
     growing::Growing,
-    process::{Kind, free_ports},
+    process::{Kind, free_ports, metric},
     writers::Writers,
 };
+use tonic::Code;
 
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.
 #[tokio::test]
@@ -189,6 +191,30 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
     eventually("a cluster that goes on", async || cluster.ctl(1, &["put", "c", "3"])).await?;
     assert_eq!(cluster.ctl(1, &["get", "b", "--print-value-only"])?, "2\n");
     assert_eq!(cluster.table(1).await?.len(), 1);
+    Ok(())
+}
+
+/// The second of two voters is needed for each write, so it must not get its vote while it is busy with an archive.
+#[tokio::test]
+async fn a_learner_is_promoted_only_with_its_state() -> Result<()> {
+    let short = ["--snapshot-count=20", "--snapshot-catchup-entries=5", "--log-segment-bytes=4194304"];
+    let mut cluster = Growing::begin(Kind::Conclave, &short)?;
+    let mut client = cluster.client(0).await?;
+    for key in 0..512 {
+        let (key, value) = (format!("k{key}").into(), vec![7; 128 << 10].into());
+        client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
+    }
+    eventually("log that is cut", async || match client.admin.clone().log(LogRequest { first: 1 }).await {
+        Err(status) if status.code() == Code::OutOfRange => Ok(()),
+        _ => bail!("its first entry is there"),
+    })
+    .await?;
+    let n = cluster.add(0, true).await?;
+    let id = cluster.table(0).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
+    let promote = async || Ok(client.cluster.clone().member_promote(pb::MemberPromoteRequest { id }).await?);
+    eventually("promotion", promote).await?;
+    let installed = metric(cluster.members[n].client, "conclave_archives_installed_total")?;
+    ensure!(installed >= 1.0, "it has its vote, and no state");
     Ok(())
 }
 

@@ -195,7 +195,10 @@ impl Tables {
 
     fn begin(&mut self, family: Family) -> Open {
         let path = self.folder.join(format!("{}.sst", self.written.len()));
-        let table = Table::new(tuning::family(family, &self.options, &self.cache, &Arc::default()), |options| {
+        let mut options = tuning::family(family, &self.options, &self.cache, &Arc::default());
+        // RocksDB would gather a mebibyte, and each sync would have all of it to write, or nothing.
+        options.set_writable_file_max_buffer_size(tuning::WRITTEN_BACK_BYTES / 2);
+        let table = Table::new(options, |options| {
             let table = SstFileWriter::create(options);
             table.open(&path).unwrap_or_else(|error| failed("begin a table", &error));
             table

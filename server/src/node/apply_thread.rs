@@ -20,7 +20,7 @@ use prost::Message as _;
 use super::{
     Answer,
     core::unwrap_change,
-    install::Install,
+    install::{Install, STEP_BYTES},
     log::{EntryKind, LogEntry, LogIo},
     mailbox::{Outcome, Ticket},
     pace::{LEAST_RATE, Pace},
@@ -46,10 +46,10 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
 /// ten seconds otherwise.
 const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
-/// From then on it rests so many times as long as it works, for others may write to the same disk; unless they have written no more
-/// than these since the archive was made.
+/// Of who may rest, only so many bytes are.
+const SMALL_STATE: u64 = 16 << 20;
+/// From then on it rests so many times as long as it works, if it may: others may have the same disk, and the same cores.
 const INSTALL_REST: f32 = 3.0;
-const FEW_ENTRIES: u64 = 100;
 
 #[derive(Debug)]
 pub(super) enum ApplyItem {
@@ -184,16 +184,19 @@ impl<Io: LogIo> ApplyThread<Io> {
         let mut install = Install::new(&mut lock(&self.staging), archive);
         let (staging, state, shared) = (&self.staging, &mut self.state, &self.shared);
         // Whoever receives takes the lock too, so it is not held for more than a step.
-        let mut step = || install.step(&mut lock(staging), state).unwrap_or_else(|failed| stop_process(failed));
-        let mut is_done = step();
-        while !is_done && began.elapsed() < INSTALL_AT_ONCE {
-            is_done = step();
+        let mut step = |install: &mut Install| {
+            install.step(&mut lock(staging), state).unwrap_or_else(|failed| stop_process(failed))
+        };
+        let may_rest = || shared.install_may_rest.load(Relaxed);
+        let mut is_done = step(&mut install);
+        while !is_done && began.elapsed() < INSTALL_AT_ONCE && (install.bytes() < SMALL_STATE || !may_rest()) {
+            is_done = step(&mut install);
         }
         if !is_done {
             behind("install", || {
-                let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE);
-                while !step() {
-                    pace.rest(shared.committed() < archive.index.0 + FEW_ENTRIES);
+                let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE, STEP_BYTES);
+                while !step(&mut install) {
+                    pace.rest(!may_rest());
                 }
             });
         }

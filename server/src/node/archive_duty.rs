@@ -1,12 +1,14 @@
 //! What the raft thread does for archives. It only moves names of them: bytes are read and written by others.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use super::{
     apply_thread::ApplyItem,
     archives::{Archives, Outgoing},
     catch_up::Verdict,
     drive::{Effects, Input},
     log::LogIo,
-    message::MessageKind,
+    message::{Aside, MessageKind},
     raft_thread::{Event, RaftThread},
 };
 use crate::{
@@ -61,6 +63,9 @@ impl ArchiveDuty {
                 None => duty.closed.push(message.to),
             }
         }
+        for heartbeat in effects.send.iter_mut().filter(|message| message.kind == MessageKind::Heartbeat) {
+            heartbeat.aside = archives.may_rest(heartbeat.to).then(|| Box::new(Aside::MayRest));
+        }
         duty
     }
 }
@@ -70,6 +75,9 @@ impl<Io: LogIo> RaftThread<Io> {
     pub(super) fn carry_out_archives(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
         let duty = ArchiveDuty::of(effects, &shared.archives, shared.identity.cluster, &shared.published, now_ms);
+        if let Some(may_rest) = effects.may_rest {
+            shared.install_may_rest.store(may_rest, Relaxed);
+        }
         if let Some(archive) = duty.install {
             tracing::info!(target: "conclave", index = archive.index.0, "the state of another member is put in");
             self.apply.push(ApplyItem::Install(archive));

@@ -76,6 +76,8 @@ struct Inner {
     delivered: BTreeMap<MemberId, Delivered>,
     /// As of the last look.
     committed: LogIndex,
+    /// Something was committed between the last two looks.
+    written: bool,
     /// Of all archives that somebody still reads from, closed ones too.
     pins: Vec<Weak<Pin>>,
     /// Of backups: no follower goes on behind one, so they hold no log.
@@ -124,9 +126,9 @@ impl Outgoing {
         self.sender.meta()
     }
 
-    /// What to send next; None until the next answer.
-    pub fn next_chunk(&mut self) -> Option<ToReceiver> {
-        self.sender.next_chunk().map(ToReceiver::Chunk)
+    /// What to send next; None until the next answer. `progress`: as of [`Archive::chunk_with`].
+    pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<ToReceiver> {
+        self.sender.next_chunk(progress).map(ToReceiver::Chunk)
     }
 }
 
@@ -285,6 +287,7 @@ impl Archives {
     pub fn look(&self, standing: &Standing, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
         let (leading, level) = (standing.leading, std::mem::replace(&mut inner.committed, standing.commit));
+        inner.written = standing.commit > level;
         inner.delivered.retain(|member, delivered| {
             if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
                 *delivered = Delivered { has: delivered.has.max(*matched), heard_ms: now_ms };
@@ -312,6 +315,13 @@ impl Archives {
 
     fn is_pressed(&self) -> bool {
         self.pressed.load(Relaxed)
+    }
+
+    /// Whether a follower may take its time with putting an archive in: clients write whom it could disturb, and the log that it
+    /// needs afterwards is kept for it and far from its bound.
+    pub(super) fn may_rest(&self, follower: MemberId) -> bool {
+        let inner = self.lock();
+        inner.written && inner.delivered.contains_key(&follower) && !self.is_pressed()
     }
 
     /// The log behind this entry is needed.
@@ -354,7 +364,8 @@ impl<I: LogIo> ArchiveDoor<I> {
         if !pipe.send(outgoing.begin()) {
             return !archives.is_open(outgoing);
         }
-        let (mut pace, mut writes) = (Pace::new(REST).at_least(LEAST_RATE), Writes::behind(self.shared.applied()));
+        let mut pace = Pace::new(REST).at_least(LEAST_RATE, CHUNK_BYTES);
+        let mut writes = Writes::behind(self.shared.applied());
         while let Some(answer) = pipe.receive(PATIENCE) {
             // At an end that is slow the answer was waited for, here the chunks were made: both are the archive's time.
             // Where nobody writes nobody is disturbed.
@@ -367,7 +378,7 @@ impl<I: LogIo> ArchiveDoor<I> {
                     return true;
                 }
             }
-            while let Some(chunk) = outgoing.next_chunk() {
+            while let Some(chunk) = outgoing.next_chunk(&mut |bytes| pace.passed(bytes)) {
                 if !pipe.send(chunk) {
                     return !archives.is_open(outgoing);
                 }

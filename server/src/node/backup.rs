@@ -35,9 +35,9 @@ impl BackupFormat {
     /// write it rests so many times as long as it works; with once as long their p99 was 1.8 times the quiet one (`make changes`).
     fn pace(self) -> Pace {
         match self {
-            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2),
+            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2, CHUNK_BYTES),
             // The state is read twice for it.
-            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE),
+            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE, CHUNK_BYTES),
         }
     }
 }
@@ -81,7 +81,8 @@ impl Outlet {
     fn archive(mut self, view: View, Point { index, term, revision, compacted, conf_state }: Point) -> io::Result<()> {
         let meta = ArchiveMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
         let (mut archive, mut saving) = (Archive::new(view, meta, compacted), Saving::new());
-        for chunk in (0..).map_while(|number| archive.chunk(number)) {
+        for number in 0.. {
+            let Some(chunk) = archive.chunk_with(number, &mut |bytes| self.pace.passed(bytes)) else { break };
             saving.pass(&chunk.bytes);
             self.left = self.left.max(chunk.bytes.len() as u64 + 1);
             self.send(chunk.bytes)?;
@@ -93,6 +94,7 @@ impl Outlet {
     fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
         let mut read = 0;
         let export = Export::measure(view, point, &mut |bytes| {
+            self.pace.passed(bytes);
             read += bytes;
             if read >= CHUNK_BYTES {
                 read = 0;

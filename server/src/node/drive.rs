@@ -211,6 +211,8 @@ pub struct Effects {
     /// The staged archive takes the place of the state, before anything of `committed` is applied.
     pub install: Option<ArchiveMeta>,
     pub committed: Vec<LogEntry>,
+    /// Whether it may be put in with rests, if a heartbeat came. Never on a voter: quorums go without it meanwhile, or wait for it.
+    pub may_rest: Option<bool>,
     /// Followers that need an archive, and for which none is held open. Comes again while that is so.
     pub wants_archive: Vec<MemberId>,
     /// Followers without raft that need a state, and how new it must be. Comes again while that is so.
@@ -443,6 +445,9 @@ impl<Io: LogIo> Driver<Io> {
         if self.core.knows(message.from) {
             self.links.heard(message.from, now_ms);
             self.followers.heard(message.from, now_ms);
+        }
+        if message.kind == MessageKind::Heartbeat {
+            effects.may_rest = Some(!self.standing.voter && message.aside.as_deref() == Some(&Aside::MayRest));
         }
         match message.kind {
             MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),

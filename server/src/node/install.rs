@@ -7,12 +7,12 @@ use super::{
 use crate::{
     failure::Failure,
     mutants::{self, Mutant},
-    snapshot::{ArchiveMeta, Broken, CHUNK_BYTES, Checker, Records},
+    snapshot::{ArchiveMeta, Broken, Checker, Records},
     state::State,
 };
 
 /// Bytes of one step, for which whoever receives, or wants the processor, may have to wait.
-const PIECE_BYTES: u64 = CHUNK_BYTES as u64;
+pub(super) const STEP_BYTES: usize = 64 << 10;
 
 /// Why the state could not be made. It is the one of before.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ impl Install {
             staging.discard(&self.meta)?;
             return Ok(true);
         }
-        let bytes = staging.read_staged(self.at, PIECE_BYTES)?;
+        let bytes = staging.read_staged(self.at, STEP_BYTES as u64)?;
         if bytes.is_empty() {
             return Err(InstallFailed::Damaged(Broken::Short));
         }
@@ -85,6 +85,11 @@ impl Install {
                 .flat_map(|block| block.records.iter().map(|(key, value)| (block.family, &key[..], value.clone()))),
         );
         Ok(false)
+    }
+
+    /// Of the archive, that are put in.
+    pub(super) fn bytes(&self) -> u64 {
+        self.at
     }
 
     /// All steps at once.

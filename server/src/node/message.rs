@@ -159,6 +159,11 @@ impl Message {
         }
     }
 
+    /// Whether it is what a follower answers its leader.
+    pub(super) fn is_of_follower(&self) -> bool {
+        matches!(self.kind, MessageKind::AppendResponse | MessageKind::HeartbeatResponse)
+    }
+
     /// Whether the message promises something that only a synced log can keep: that entries are held, or that a vote
     /// was given. What promises nothing need not wait for a write that is under way.
     pub(super) fn promises(&self) -> bool {
@@ -179,6 +184,10 @@ pub enum Aside {
     Recover(Recover),
     /// Of CompareAsk and CompareAnswer: behind which entry it begins; and the answer, if there is one.
     Stretch { after: LogIndex, sum: Option<u64> },
+    /// Of AppendResponse and HeartbeatResponse: the sender has taken an archive that is not its state yet.
+    Installing,
+    /// Of Heartbeat: who puts in an archive of this leader need not hurry.
+    MayRest,
 }
 
 /// Which question of a recovering member this is, or answers.

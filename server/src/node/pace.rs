@@ -7,13 +7,16 @@
 //!
 //! That alone knows no end: where cores and disk are busy a piece mostly waits its turn, and that wait is multiplied too
 //! (decision 039). A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
+//!
+//! A low priority does not take a thread off its core at once: who wakes may wait for the end of its time slice, and a put wakes some
+//! ten threads in a row. So within a piece the work offers its core again and again, if it can afford to (decision 041).
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-use crate::{snapshot::CHUNK_BYTES, types::LogIndex};
+use crate::types::LogIndex;
 
 /// A piece that took longer was waited for, by nobody's work: a follower that was away, or nothing to be sent.
 const LONGEST_REST: Duration = Duration::from_millis(250);
@@ -21,8 +24,11 @@ const LONGEST_REST: Duration = Duration::from_millis(250);
 /// So much of a delay is made up for. More, and clients would go without rests for long after a stall that they suffered too.
 const MOST_OWED: Duration = Duration::from_secs(2);
 
-/// Bytes a second of a copy that passes over the state twice, as a newcomer's does: a GiB in 45 s.
-pub(super) const LEAST_RATE: u32 = 48_000_000;
+/// Bytes a second of a copy that passes over the state twice, as a newcomer's does: a GiB in 49 s.
+pub(super) const LEAST_RATE: u32 = 44_000_000;
+
+/// Read between two offers of the core: less than a tenth of a millisecond.
+const TURN_BYTES: usize = 16 << 10;
 
 /// Clients have ceased to write when nothing was applied for so long. A piece takes less time than a batch does, so that nothing was
 /// applied since the piece before says nothing.
@@ -55,6 +61,10 @@ pub(super) struct Pace {
     /// Rests are so many times as long as the work.
     rest: f32,
     schedule: Option<Schedule>,
+    /// Whether the last rest was left out.
+    hurries: bool,
+    /// Since the core was offered.
+    bytes: usize,
 }
 
 /// When pieces have to be done at the least rate.
@@ -73,16 +83,21 @@ impl Schedule {
         self.due = (self.due + self.piece).clamp(now.saturating_sub(MOST_OWED), now + LONGEST_REST);
         self.due.saturating_sub(now)
     }
+
+    /// Whether the piece that is under way can still be done in time.
+    fn is_kept(&self, now: Instant) -> bool {
+        now < self.began + self.due + self.piece
+    }
 }
 
 impl Pace {
     pub(super) fn new(rest: f32) -> Self {
-        Self { since: Instant::now(), rest, schedule: None }
+        Self { since: Instant::now(), rest, schedule: None, hurries: false, bytes: 0 }
     }
 
-    /// For pieces of [`CHUNK_BYTES`]: rests do not make them slower than so many bytes a second.
-    pub(super) fn at_least(self, rate: u32) -> Self {
-        let piece = Duration::from_secs(CHUNK_BYTES as u64) / rate;
+    /// Rests do not make pieces of `piece_bytes` slower than `rate` bytes a second.
+    pub(super) fn at_least(self, rate: u32, piece_bytes: usize) -> Self {
+        let piece = Duration::from_secs(piece_bytes as u64) / rate;
         Self { schedule: Some(Schedule { began: self.since, piece, due: Duration::ZERO }), ..self }
     }
 
@@ -94,7 +109,23 @@ impl Pace {
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
             thread::park_timeout(left);
         }
-        self.since = Instant::now();
+        (self.since, self.hurries) = (Instant::now(), hurry);
+    }
+
+    /// So many bytes of a piece are done. Now and then whoever waits for this core gets it.
+    pub(super) fn passed(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= TURN_BYTES {
+            self.bytes = 0;
+            if self.can_wait(Instant::now()) {
+                thread::yield_now();
+            }
+        }
+    }
+
+    /// Where the cores are taken, who gives one up does not get it back soon.
+    fn can_wait(&self, now: Instant) -> bool {
+        !self.hurries && self.schedule.as_ref().is_none_or(|schedule| schedule.is_kept(now))
     }
 
     fn rest_at(&mut self, now: Instant) -> Duration {
@@ -130,13 +161,25 @@ mod tests {
 
     /// Milliseconds that pieces take with their rests, when each is so many of work and the least rate allows ten.
     fn took(work: impl IntoIterator<Item = u64>) -> u128 {
-        let mut pace = Pace::new(4.0).at_least(100 * CHUNK_BYTES as u32);
+        let mut pace = Pace::new(4.0).at_least(100, 1);
         let began = pace.since;
         for ms in work {
             let done = pace.since + Duration::from_millis(ms);
             pace.since = done + pace.rest_at(done);
         }
         ((pace.since - began).as_micros() + 500) / 1_000
+    }
+
+    #[test]
+    fn only_who_has_time_offers_its_core() {
+        let mut pace = Pace::new(0.0).at_least(100, 1);
+        let at = |ms| Duration::from_millis(ms);
+        let began = pace.since;
+        assert!(pace.can_wait(began + at(9)) && !pace.can_wait(began + at(10)));
+        pace.rest_at(began + at(30));
+        assert!(!pace.can_wait(began + at(31)), "the second piece was due at 20");
+        pace.rest(true);
+        assert!(!pace.can_wait(began));
     }
 
     #[test]

@@ -95,6 +95,8 @@ pub(super) struct Shared {
     lost_ms: AtomicU64,
     connected_since_ms: AtomicU64,
     committed: AtomicU64,
+    /// `Effects::may_rest`, as of the last heartbeat.
+    pub(super) install_may_rest: AtomicBool,
     applied: AtomicU64,
     local_reads_from: AtomicU64,
     stopping: AtomicBool,
@@ -150,6 +152,7 @@ impl Shared {
             lost_ms: AtomicU64::new(0),
             connected_since_ms: AtomicU64::new(NEVER),
             committed: AtomicU64::new(applied.0),
+            install_may_rest: AtomicBool::new(false),
             applied: AtomicU64::new(applied.0),
             local_reads_from: AtomicU64::new(CLOSED),
             stopping: AtomicBool::new(false),
@@ -262,11 +265,7 @@ impl Shared {
 
     /// etcd's test before it proposes.
     pub(super) fn apply_trails_by(&self) -> u64 {
-        self.committed().saturating_sub(self.applied.load(Relaxed))
-    }
-
-    pub(super) fn committed(&self) -> u64 {
-        self.committed.load(Relaxed)
+        self.committed.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
     }
 
     /// Whether a read may be answered from the published view without asking anyone. See `handle`.

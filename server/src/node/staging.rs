@@ -16,7 +16,8 @@
 //! - *Every answer of this struct is true after a crash but [`ToSender::Have`]*, which only says where to go on.
 //!
 //! The files are written by whoever receives, a chunk at a time, and synced after each, so that no sync is long: others
-//! write to the same disk. All of it blocks: an async caller uses a thread for it.
+//! write to the same disk. What is synced or read leaves the kernel's cache, so the same few pages serve all of the file. All of it
+//! blocks: an async caller uses a thread for it.
 
 use std::{io, sync::Arc};
 
@@ -33,6 +34,8 @@ const STAGED: &str = "staged";
 
 /// Read at a time when a file is looked through.
 const READ_BYTES: u64 = 1 << 20;
+/// Of the kernel's cache of files, which drops only whole ones.
+const LARGEST_PAGE: u64 = 2 << 20;
 
 /// A file operation failed: final, as it is for the log. What the failed call did is unknown until the next start.
 #[derive(Debug, thiserror::Error)]
@@ -290,6 +293,7 @@ impl<I: LogIo> Staging<I> {
             written => written.map_err(failed("write", PARTIAL))?,
         }
         self.io.sync_data(file).map_err(failed("sync", PARTIAL))?;
+        self.io.uncache(file, offset..offset + chunk.bytes.len() as u64);
         if !last {
             return Ok(ToSender::Have(receiver.have()));
         }
@@ -347,6 +351,9 @@ impl<I: LogIo> Staging<I> {
             panic!("only what is staged and claimed is read")
         };
         let length = self.io.len(file).map_err(failed("measure", STAGED))?;
+        if at.is_multiple_of(LARGEST_PAGE) {
+            self.io.uncache(file, at.saturating_sub(LARGEST_PAGE)..at);
+        }
         self.read(file, STAGED, at, most.min(length.saturating_sub(at)))
     }
 }

@@ -88,6 +88,8 @@ fn aside_out(aside: Aside) -> pb::message::Aside {
     match aside {
         Aside::Forward(Forward { life, number }) => pb::message::Aside::Forward(pb::Forward { life, number }),
         Aside::Stretch { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
+        Aside::Installing => pb::message::Aside::Installing(pb::Installing {}),
+        Aside::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
         Aside::Asks(asks) => {
             pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: asks.into_iter().map(ask_out).collect() })
         }
@@ -154,6 +156,8 @@ fn aside_in(aside: pb::message::Aside) -> Option<Aside> {
     Some(match aside {
         pb::message::Aside::Forward(pb::Forward { life, number }) => Aside::Forward(Forward { life, number }),
         pb::message::Aside::Stretch(pb::Stretch { after, sum }) => Aside::Stretch { after: LogIndex(after), sum },
+        pb::message::Aside::Installing(_) => Aside::Installing,
+        pb::message::Aside::MayRest(_) => Aside::MayRest,
         pb::message::Aside::LeaseAsks(all) => Aside::Asks(all.asks.into_iter().map(ask_in).collect()),
         pb::message::Aside::LeaseAnswers(all) => Aside::Answers(all.answers.into_iter().map(answer_in).collect()),
         pb::message::Aside::Recover(recover) => {

@@ -110,13 +110,19 @@ impl Archive {
     /// The chunk with this number; None behind the last one. Cheap for the same or the next one.
     #[must_use]
     pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
+        self.chunk_with(number, &mut |_| {})
+    }
+
+    /// As [`Archive::chunk`]; `progress` hears of the bytes of each record that is read for it.
+    #[must_use]
+    pub fn chunk_with(&mut self, number: u64, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
         let from = number.checked_mul(self.chunk_bytes as u64)?;
         if from < self.ready_from {
             self.go_back(from);
         }
         // One byte more than the chunk tells whether it is the last.
         while self.ready_from + self.ready.len() as u64 <= from + self.chunk_bytes as u64 {
-            if !self.make_more(from) {
+            if !self.make_more(from, progress) {
                 break;
             }
         }
@@ -143,7 +149,7 @@ impl Archive {
     }
 
     /// Makes the head, a block or the end, and drops what lies before `wanted`. False: there is no more.
-    fn make_more(&mut self, wanted: u64) -> bool {
+    fn make_more(&mut self, wanted: u64, progress: &mut dyn FnMut(usize)) -> bool {
         let made_to = self.ready_from + self.ready.len() as u64;
         self.note(made_to);
         let bytes = match std::mem::replace(&mut self.next, Place::Nothing) {
@@ -153,7 +159,7 @@ impl Archive {
                 self.next = Place::Records { family: 0, after: None };
                 head
             }
-            Place::Records { family, after } => match self.block(family, after) {
+            Place::Records { family, after } => match self.block(family, after, progress) {
                 Some(block) => block,
                 None => return true,
             },
@@ -170,7 +176,7 @@ impl Archive {
     }
 
     /// The next block of a family; None when it has no more records.
-    fn block(&mut self, place: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    fn block(&mut self, place: usize, after: Option<Vec<u8>>, progress: &mut dyn FnMut(usize)) -> Option<Vec<u8>> {
         let family = Family::ALL[place];
         // The first key behind `after`; or where a family begins, of which the change log may be long gone below.
         let begin = || match family {
@@ -189,6 +195,7 @@ impl Archive {
                 block.add(key, value);
                 last = block.is_full().then(|| key.to_vec());
             }
+            progress(key.len() + value.len());
             sweep.advance();
         }
         self.counts[place] += u64::from(block.count());

@@ -181,7 +181,10 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     pub(super) fn new(family: Family) -> Self {
-        Self { family, count: 0, bytes: vec![0; BLOCK_HEAD] }
+        // Its last record goes beyond the target.
+        let mut bytes = Vec::with_capacity(2 * BLOCK_TARGET);
+        bytes.resize(BLOCK_HEAD, 0);
+        Self { family, count: 0, bytes }
     }
 
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {

@@ -81,12 +81,13 @@ impl Sender {
     }
 
     /// The next chunk to send; None while the window is full, before the receiver said what it has, and at the end.
-    pub fn next_chunk(&mut self) -> Option<Chunk> {
+    /// `progress`: as of [`Archive::chunk_with`].
+    pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
         if self.next >= self.have?.saturating_add(WINDOW_CHUNKS) || self.end.is_some_and(|end| self.next >= end) {
             return None;
         }
         // None only if the receiver says that it has more than there is; its checks will find out.
-        let chunk = self.archive.chunk(self.next)?;
+        let chunk = self.archive.chunk_with(self.next, progress)?;
         self.next += 1;
         if chunk.last {
             self.end = Some(self.next);

@@ -163,7 +163,7 @@ impl World {
         match member.archives.hear(&mut transfer.outgoing, answer, now_ms) {
             Heard::GoesOn => {
                 let frames = &mut transfer.link.as_mut().expect("an answer came").frames;
-                frames.extend(std::iter::from_fn(|| transfer.outgoing.next_chunk()));
+                frames.extend(std::iter::from_fn(|| transfer.outgoing.next_chunk(&mut |_| {})));
                 self.carry_later(number, transfer, self.options.archive_us);
             }
             Heard::Closed => {}

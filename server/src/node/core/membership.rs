@@ -165,11 +165,21 @@ impl<Io: LogIo> Core<Io> {
         Some(Survey { last: self.last_index(), commit: LogIndex(raft.raft_log.committed), members })
     }
 
+    /// What a member says of itself.
+    pub(super) fn note_installing(&mut self, member: MemberId, installing: bool) {
+        let known = self.raw.raft.prs();
+        self.installing.retain(|other| *other != member && known.get(other.0).is_some());
+        self.installing.extend(installing.then_some(member));
+    }
+
     /// Whether a member has enough of the log to vote; None: this leader knows nothing of it.
+    ///
+    /// One that puts an archive in has all that the archive covers, but takes few entries or none until that is done. A quorum that
+    /// needed it would wait as long (decision 041).
     pub(in crate::node) fn is_ready(&self, member: MemberId) -> Option<bool> {
         let raft = &self.raw.raft;
         let (theirs, ours) = (raft.prs().get(member.0)?.matched, raft.prs().get(raft.id)?.matched);
-        Some(u128::from(theirs) * 100 >= u128::from(ours) * READY_PERCENT)
+        Some(u128::from(theirs) * 100 >= u128::from(ours) * READY_PERCENT && !self.installing.contains(&member))
     }
 }
 

@@ -17,6 +17,8 @@ mod feed;
 mod membership;
 mod storage;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole, eraftpb};
 use rand::{RngExt, SeedableRng};
@@ -33,7 +35,7 @@ pub use self::{
 };
 use super::{
     log::{HardState, LogEntry, LogIo, LogReader},
-    message::{Message, MessageKind},
+    message::{Aside, Message, MessageKind},
 };
 use crate::{
     snapshot::ArchiveMeta,
@@ -113,6 +115,8 @@ pub(super) struct Core<Io: LogIo> {
     /// Its leader is gone, and it has not stood for election since.
     hurried: bool,
     feed: Feed,
+    /// Members that said last that they put an archive in.
+    installing: BTreeSet<MemberId>,
 }
 
 /// Raft's membership as stored bytes, when a cluster begins.
@@ -154,6 +158,7 @@ impl<Io: LogIo> Core<Io> {
             // No such pair exists, so that the first look draws.
             drawn_for: (u64::MAX, StateRole::Leader),
             hurried: false,
+            installing: BTreeSet::new(),
             feed: Feed::new(config.feed.piece_entries),
         };
         core.draw();
@@ -245,9 +250,17 @@ impl<Io: LogIo> Core<Io> {
         if message.kind == MessageKind::AppendResponse && message.reject && message.term.0 == self.raw.raft.term {
             self.entry_is_missing(message.from, message.index, message.reject_hint);
         }
+        if message.is_of_follower() {
+            self.note_installing(message.from, message.aside.as_deref() == Some(&Aside::Installing));
+        }
+        let sent = self.raw.raft.msgs.len();
+        let is_read = message.kind == MessageKind::ReadIndex;
         // Raft refuses messages from strangers, who are no members any more: there is nobody to tell.
         if let Some(message) = convert::message_in(message) {
             let _ = self.raw.step(message);
+        }
+        if is_read {
+            self.ask_only_voters(sent);
         }
         self.draw();
     }
@@ -349,7 +362,23 @@ impl<Io: LogIo> Core<Io> {
     }
 
     pub(super) fn read_index(&mut self, context: Vec<u8>) {
+        let sent = self.raw.raft.msgs.len();
         self.raw.read_index(context);
+        self.ask_only_voters(sent);
+    }
+
+    /// Raft sends the heartbeats of a round, which stand behind `sent` other messages, to learners too. Their answers count for nothing.
+    fn ask_only_voters(&mut self, sent: usize) {
+        let raft = &mut self.raw.raft;
+        if raft.prs().conf().learners().is_empty() {
+            return;
+        }
+        let mut round = raft.msgs.split_off(sent);
+        let learners = raft.prs().conf().learners();
+        round.retain(|message| {
+            message.get_msg_type() != eraftpb::MessageType::MsgHeartbeat || !learners.contains(&message.to)
+        });
+        raft.msgs.append(&mut round);
     }
 
     /// Begins to hand leadership over. Raft gives up after an election timeout.

@@ -11,7 +11,7 @@ use crate::{
     node::{
         core::Taken,
         log::{EntryKind, HardState, LogBatch, LogIo},
-        message::{Message, MessageKind},
+        message::{Aside, Message, MessageKind},
     },
     types::Term,
 };
@@ -47,6 +47,10 @@ impl<Io: LogIo> Driver<Io> {
         self.reconfiguring.extend(changes.map(|entry| entry.index));
         let keep_commit = self.reconfiguring.len() > before;
         self.withheld.add(taken.committed, keep_commit.then_some(taken.number));
+        if taken.archive.is_some() || self.accepted.is_under_way(self.applied) {
+            let answers = taken.send.iter_mut().chain(&mut taken.held).filter(|message| message.is_of_follower());
+            answers.for_each(|answer| answer.aside = Some(Box::new(Aside::Installing)));
+        }
         let later = self.ballot.keep_back(taken.number, taken.hard_state.as_ref(), self.durable, &mut taken.send);
         effects.send.append(&mut taken.send);
         for (context, index) in taken.reads {

@@ -7,9 +7,13 @@
 use std::{
     fs::{File, OpenOptions},
     io,
+    num::NonZeroU64,
+    ops::Range,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
+
+use rustix::fs::Advice;
 
 use crate::{node::space::Ballast, removal};
 
@@ -36,6 +40,9 @@ pub trait LogIo: Send + Sync + 'static {
     /// Makes the file's bytes, and its length as far as reading them back needs it, durable. A failure is final: the
     /// kernel may have dropped the dirty pages and would report success the next time, so nobody may call it again.
     fn sync_data(&self, file: &Self::File) -> io::Result<()>;
+
+    /// Advice: these bytes are synced and not read again soon, so their memory is of more use to others.
+    fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
 
     /// The disk is full: lets go what was held back for that. Whether there was anything, and another try is worth it.
     fn make_room(&self) -> bool {
@@ -156,6 +163,12 @@ impl LogIo for RealIo {
             return Ok(());
         }
         Ok(rustix::fs::fdatasync(file)?)
+    }
+
+    fn uncache(&self, file: &File, bytes: Range<u64>) {
+        if let Some(length) = NonZeroU64::new(bytes.end - bytes.start) {
+            let _ = rustix::fs::fadvise(file, bytes.start, Some(length), Advice::DontNeed);
+        }
     }
 
     fn make_room(&self) -> bool {

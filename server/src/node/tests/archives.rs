@@ -2,15 +2,15 @@
 //! enumerated in `archive_torture` of the test crate.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{MemberRemove, command::Kind};
+use conclave_proto::conclave::raft::v1::{MemberAdd, MemberRemove, command::Kind};
 
 use super::group::{Group, MemoryIo};
 use crate::{
     engine::{Batch, Engine, Key},
     node::{
-        Archives, Heard, Staging, Verdict,
+        ArchiveDuty, Archives, Aside, Heard, Message, Staging, Ticket, Verdict,
         core::{self, Standing},
-        drive::Input,
+        drive::{Effects, Input},
         log::LogIo,
         message::MessageKind,
         snapshot_message,
@@ -284,4 +284,91 @@ fn a_change_that_is_applied_behind_a_later_archive_is_no_news_for_raft() {
     assert!(matches!(effects.archive, Some(Verdict::Accepted(_))));
     // The driver asserts that raft and the state agree upon each change that it passes on.
     group.apply(3, 1);
+}
+
+/// n4 is a learner that has heard nothing yet.
+fn with_learner() -> Group {
+    let mut group = Group::led();
+    group.newcomer();
+    group.change(1, Kind::MemberAdd(MemberAdd { id: 4, learner: true, ..MemberAdd::default() }));
+    group.settle();
+    group.start(4);
+    group
+}
+
+/// n4 takes an archive of all that n1 has, and acknowledges it. Its index.
+fn learner_takes_an_archive(group: &mut Group) -> LogIndex {
+    let Standing { term, commit, .. } = group.running(1).driver.standing();
+    let conf_state = [&core::first_conf_state(&[1, 2, 3].map(MemberId))[..], b"\x10\x04"].concat().into();
+    let meta = ArchiveMeta { conf_state, ..meta(commit.0, term) };
+    group.drive(4, vec![Input::ArchiveStaged(snapshot_message(MemberId(1), MemberId(4), term, &meta))]);
+    group.settle();
+    commit
+}
+
+#[test]
+fn a_learner_is_not_ready_before_its_archive_is_put_in() {
+    let mut group = with_learner();
+    let index = learner_takes_an_archive(&mut group);
+    let learner = |group: &mut Group| {
+        let member = group.running(1).driver.progress(0).unwrap().members[3];
+        (member.matched, member.ready)
+    };
+    assert_eq!(learner(&mut group), (index, false), "its acknowledgement says so");
+    group.wait(200);
+    assert_eq!(learner(&mut group), (index, false), "and its answers to heartbeats");
+    group.drive(4, vec![Input::Applied(index)]);
+    group.wait(200);
+    assert_eq!(learner(&mut group), (index, true));
+}
+
+#[test]
+fn no_learner_is_asked_to_confirm_a_read() {
+    let mut group = with_learner();
+    for reader in [1, 2] {
+        let said = group.drive(reader, vec![Input::Read(vec![Ticket(7)])]) + &group.settle();
+        assert!(said.contains("n3") && !said.contains("n4"), "{said}");
+        assert!(group.reads_confirmed().contains("[7]"));
+    }
+    group.tick(1, 10);
+    assert!(group.settle().contains("n4"), "it hears of its leader all the same");
+}
+
+#[test]
+fn only_a_learner_rests_and_only_at_its_leaders_word() {
+    let mut group = with_learner();
+    learner_takes_an_archive(&mut group);
+    let term = group.running(1).driver.standing().term;
+    let mut hears = |to, aside: Option<Aside>| {
+        let heartbeat = Message::new(MessageKind::Heartbeat, MemberId(1), MemberId(to), term);
+        let heartbeat = Message { aside: aside.map(Box::new), ..heartbeat };
+        group.running(to).driver.drive(0, [Input::Message(heartbeat)]).may_rest
+    };
+    let heard = [hears(4, Some(Aside::MayRest)), hears(4, None), hears(3, Some(Aside::MayRest))];
+    assert_eq!(heard, [true, false, false].map(Some));
+}
+
+#[test]
+fn a_leader_allows_rests_while_clients_write_and_the_log_has_room() {
+    let mut state = State::open(Engine::memory());
+    state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
+    state.apply(vec![Committed { index: LogIndex(1), term: Term(2), entry: None, membership: false }]).unwrap();
+    let (archives, published) = (Archives::default(), state.published());
+    let meta = archives.open(MemberId(3), CLUSTER, &published, 0).unwrap();
+    let mut outgoing = archives.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
+    assert!(archives.look(&Standing { leading: true, commit: LogIndex(10), ..Standing::default() }, &[], 0).is_empty());
+    assert_eq!(archives.hear(&mut outgoing, ToSender::Staged, 0), Heard::Over(true));
+    let told = |commit| {
+        let standing = Standing { leading: true, commit: LogIndex(commit), ..Standing::default() };
+        assert!(archives.look(&standing, &[], 0).is_empty());
+        let send = [2, 3].map(|to| Message::new(MessageKind::Heartbeat, MemberId(1), MemberId(to), Term(2))).into();
+        let mut effects = Effects { send, ..Effects::default() };
+        let _ = ArchiveDuty::of(&mut effects, &archives, CLUSTER, &published, 0);
+        effects.send.iter().filter(|message| message.aside.is_some()).map(|message| message.to.0).collect::<Vec<_>>()
+    };
+    assert_eq!(told(20), [3]);
+    assert!(told(20).is_empty(), "nobody writes");
+    assert_eq!(told(21), [3]);
+    archives.press(true);
+    assert!(told(22).is_empty(), "the log may be cut behind it");
 }

@@ -131,6 +131,8 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
         MessageKind::LeaseAnswer => Some(Aside::Answers((0..rng.random_range(0..9)).map(answer).collect())),
         MessageKind::CompareAsk => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: None }),
         MessageKind::CompareAnswer => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: Some(number(rng)) }),
+        MessageKind::HeartbeatResponse => Some(Aside::Installing),
+        MessageKind::Heartbeat => Some(Aside::MayRest),
         MessageKind::RecoverAsk => Some(Aside::Recover(Recover { question: number(rng), state: RecoverState::Asks })),
         MessageKind::RecoverAnswer => {
             let states = [RecoverState::Follows, RecoverState::Recovers, RecoverState::Confirms, RecoverState::Target];
