@@ -211,7 +211,7 @@ pub struct Effects {
     /// The staged archive takes the place of the state, before anything of `committed` is applied.
     pub install: Option<ArchiveMeta>,
     pub committed: Vec<LogEntry>,
-    /// Whether it may be put in with rests, if a heartbeat came. Never on a voter: quorums go without it meanwhile, or wait for it.
+    /// If a heartbeat came: whether an archive may be put in with rests. Never on a voter, which quorums miss meanwhile.
     pub may_rest: Option<bool>,
     /// Followers that need an archive, and for which none is held open. Comes again while that is so.
     pub wants_archive: Vec<MemberId>,
