@@ -130,12 +130,14 @@ fn shrink(batch: &mut Batch, piece: &Piece, by: u64) {
     if keys > SMALL || keys / STEP == piece.keys / STEP {
         return put(batch, &piece.end, keys);
     }
-    if let Some(left) = left_of(batch, &piece.end).filter(|left| left.keys + keys <= JOINED) {
-        batch.delete(&Key::Count(&left.end));
-        put(batch, &piece.end, left.keys + keys);
-    } else if let Some(right) = right_of(batch, &piece.end).filter(|right| right.keys + keys <= JOINED) {
+    // Right first. Keys mostly go in their order, so on the left lie the ends of all pieces that have gone, and the way back leads over
+    // every version of each (decision 042).
+    if let Some(right) = right_of(batch, &piece.end).filter(|right| right.keys + keys <= JOINED) {
         batch.delete(&Key::Count(&piece.end));
         put(batch, &right.end, right.keys + keys);
+    } else if let Some(left) = left_of(batch, &piece.end).filter(|left| left.keys + keys <= JOINED) {
+        batch.delete(&Key::Count(&left.end));
+        put(batch, &piece.end, left.keys + keys);
     } else {
         put(batch, &piece.end, keys);
     }

@@ -200,6 +200,20 @@ fn counts_equal_a_walk() {
     }
 }
 
+/// To look to the left would cost ever more while keys go in their order.
+#[test]
+fn a_small_piece_joins_the_next_one_first() {
+    let engine = Engine::memory();
+    let mut batch = Batch::new(engine.view());
+    let mut changes = Changes::new(&mut batch, Revision::FIRST.next(), Sub(0));
+    for number in 0..1_510 {
+        changes.put(&key(number), &Bytes::new(), LeaseId::NONE);
+    }
+    assert_eq!(changes.delete(&KeyRange::parse(&key(500), &key(900))).kvs.len(), 400);
+    engine.write(batch);
+    assert_eq!(pieces(&engine), [500, 610]);
+}
+
 fn check_counts(engine: &Engine, keys: &BTreeSet<Bytes>, rng: &mut ChaCha8Rng) {
     let view = engine.view();
     assert_eq!(count(&view, &everything()), keys.len() as u64);
