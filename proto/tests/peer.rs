@@ -5,9 +5,9 @@ use std::{fs, path::Path};
 
 use bytes::Bytes;
 use conclave_proto::conclave::peer::v1::{
-    ArchiveAnswer, ArchiveBegin, ArchiveChunk, ArchiveMeta, Entry, EntryKind, Forward, Frame, Hello, HelloReply, Kind,
-    LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, Message, Messages, Ping, Pong, Purpose, Refusal, Stretch,
-    archive_answer, frame, message,
+    ArchiveAnswer, ArchiveBegin, ArchiveChunk, ArchiveMeta, Entry, EntryKind, Forward, Frame, Hello, HelloReply,
+    Installing, Kind, LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, MayRest, Message, Messages, Ping, Pong, Purpose,
+    Refusal, Stretch, archive_answer, frame, message,
 };
 
 fn hello() -> Hello {
@@ -121,6 +121,16 @@ fn compared() -> Messages {
     Messages { messages: vec![Message { kind: Kind::CompareAnswer.into(), index: 9, aside, ..Message::default() }] }
 }
 
+/// What a leader and a member that puts an archive in say to each other.
+fn installing() -> Messages {
+    let message = |kind: Kind, aside| Message { kind: kind.into(), aside: Some(aside), ..Message::default() };
+    let messages = vec![
+        message(Kind::Heartbeat, message::Aside::MayRest(MayRest {})),
+        message(Kind::HeartbeatResponse, message::Aside::Installing(Installing {})),
+    ];
+    Messages { messages }
+}
+
 fn frame(kind: frame::Kind) -> Vec<u8> {
     prost::Message::encode_to_vec(&Frame { kind: Some(kind) })
 }
@@ -132,6 +142,7 @@ fn golden_messages_mean_what_they_meant() {
         ("asides", frame::Kind::Messages(asides())),
         ("session_asks", frame::Kind::Messages(session_asks())),
         ("compared", frame::Kind::Messages(compared())),
+        ("installing", frame::Kind::Messages(installing())),
         ("ping", frame::Kind::Ping(Ping { number: 77 })),
         ("pong", frame::Kind::Pong(Pong { number: 77 })),
         ("archive_begin", frame::Kind::ArchiveBegin(ArchiveBegin { meta: Some(meta()), term: 6 })),

@@ -27,6 +27,8 @@ pub struct MemberProgress {
     pub alive: bool,
     /// It has enough of the log to be promoted.
     pub ready: bool,
+    /// It puts an archive in, and takes few entries or none until that is done, however close it is.
+    pub installing: bool,
 }
 
 /// All members, as the leader sees them.
@@ -49,7 +51,7 @@ pub struct Advice {
 
 impl Survey {
     fn is_healthy(&self, member: &MemberProgress) -> bool {
-        member.alive && member.matched.0 + CLOSE >= self.last.0
+        member.alive && !member.installing && member.matched.0 + CLOSE >= self.last.0
     }
 
     fn voters(&self) -> impl Iterator<Item = &MemberProgress> {
@@ -59,10 +61,11 @@ impl Survey {
     /// Whether leadership may be handed to the member: it would take it at once.
     ///
     /// # Errors
-    /// `BadLeaderTransferee`: it has no vote. `Unhealthy`: it is silent, or far behind.
+    /// `BadLeaderTransferee`: it has no vote. `Unhealthy`: it is silent, far behind, or puts an archive in.
     pub fn may_lead(&self, id: MemberId) -> Result<(), Error> {
         let voter = self.voters().find(|voter| voter.id == id).ok_or(Error::BadLeaderTransferee)?;
-        if voter.alive && voter.matched.0 + NEAR >= self.last.0 { Ok(()) } else { Err(Error::Unhealthy) }
+        let is_there = voter.alive && !voter.installing && voter.matched.0 + NEAR >= self.last.0;
+        if is_there { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// What would be if this member were removed.
@@ -103,7 +106,15 @@ mod tests {
     use super::*;
 
     fn member(id: u64, matched: u64, alive: bool) -> MemberProgress {
-        MemberProgress { id: MemberId(id), voter: true, leaving: false, matched: LogIndex(matched), alive, ready: true }
+        MemberProgress {
+            id: MemberId(id),
+            voter: true,
+            leaving: false,
+            matched: LogIndex(matched),
+            alive,
+            ready: true,
+            installing: false,
+        }
     }
 
     fn progress(members: Vec<MemberProgress>) -> Survey {
@@ -118,8 +129,9 @@ mod tests {
             assert_eq!(three.can_stop(MemberId(id)), Advice { healthy: 2, needed: 2, against: None });
         }
         assert!(three.can_stop(MemberId(4)).against.expect("unknown").contains("not in the cluster"));
-        // One is away, or far behind: it may go, and no other one.
-        for third in [member(3, 5_000, false), member(3, 3_000, true)] {
+        // One is away, far behind, or puts an archive in: it may go, and no other one.
+        let installing = MemberProgress { installing: true, ..member(3, 5_000, true) };
+        for third in [member(3, 5_000, false), member(3, 3_000, true), installing] {
             let weak = progress(vec![member(1, 5_000, true), member(2, 5_000, true), third]);
             assert_eq!(weak.can_remove(MemberId(3)), Advice { healthy: 2, needed: 2, against: None });
             assert_eq!(weak.can_stop(MemberId(3)).against, None);
@@ -137,6 +149,8 @@ mod tests {
         assert_eq!(asked, [Ok(()), Err(Error::Unhealthy), Ok(()), no, no]);
         let far = Survey { last: LogIndex(4_001 + NEAR), ..survey };
         assert_eq!(far.may_lead(MemberId(3)), Err(Error::Unhealthy));
+        let installing = progress(vec![MemberProgress { installing: true, ..member(3, 5_000, true) }]);
+        assert_eq!(installing.may_lead(MemberId(3)), Err(Error::Unhealthy));
     }
 
     #[test]

@@ -159,6 +159,7 @@ impl<Io: LogIo> Core<Io> {
                 matched: LogIndex(progress.matched),
                 alive: id == raft.id || lives(MemberId(id)),
                 ready: self.is_ready(MemberId(id)) == Some(true),
+                installing: self.installing.contains(&MemberId(id)),
             })
             .collect();
         members.sort_unstable_by_key(|member| member.id);

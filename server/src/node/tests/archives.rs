@@ -312,6 +312,7 @@ fn a_learner_is_not_ready_before_its_archive_is_put_in() {
     let index = learner_takes_an_archive(&mut group);
     let learner = |group: &mut Group| {
         let member = group.running(1).driver.progress(0).unwrap().members[3];
+        assert_ne!(member.installing, member.ready);
         (member.matched, member.ready)
     };
     assert_eq!(learner(&mut group), (index, false), "its acknowledgement says so");

@@ -75,6 +75,7 @@ fn one_of_two_may_be_removed_and_not_stopped() {
         matched: LogIndex(0),
         alive: true,
         ready: true,
+        installing: false,
     };
     let two = Survey { members: vec![voter(1), voter(2)], ..Survey::default() };
     assert!(two.can_remove(MemberId(2)).against.is_none() && two.can_stop(MemberId(2)).against.is_some());
