@@ -67,6 +67,12 @@ pub(super) fn store(options: &EngineOptions, cache: &Cache) -> Options {
 
 pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
     let mut settings = Options::default();
+    if matches!(family, Family::Cur | Family::Leases) {
+        // Of keys that are read together, as those of leases that end, each is looked for from where the one before it was found.
+        // The crate has no call for it.
+        let together = settings.get_options_from_string("memtable_batch_lookup_optimization=true");
+        settings = together.expect("RocksDB knows the option");
+    }
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_level_compaction_dynamic_level_bytes(true);
     settings.set_write_buffer_size(memtable_bytes(family, options));

@@ -1,34 +1,61 @@
 //! How many leases one command ends when many have run out. Pure: `now_ms` is handed in.
 //!
-//! One such command is on its way at a time, and a write waits for the one in front of it. So they are as small as keeps up
-//! [`A_MS`]: where a commit takes longer they are larger, and a write, which takes longer there too, feels them as little
-//! (`docs/decisions/038-leases-that-end-together.md`).
+//! A write waits for such commands in front of it. So they are as few and as small as keeps up [`A_MS`]: one at a time; behind that
+//! pace two, of which one is synced while the other is applied; and where a commit takes longer still they are larger, and a write,
+//! which takes longer there too, feels them as little (decisions 038 and 042).
 
 use super::expiry::FEW_HANDED_OUT;
 
-/// Leases that end in a millisecond, at least: 100,000 in two and a half seconds.
-const A_MS: u64 = 40;
-/// What is behind that is made up for over so many commands, not by one.
-const SPREAD: u64 = 32;
+/// Leases that end in a millisecond, at least: 100,000 in 2.7 seconds.
+const A_MS: u64 = 37;
+/// A command grows by the square of what is behind that, counted in so many leases. One slow sync changes it little, and a slow disk
+/// has the largest after a quarter of a second.
+const BEHIND: u64 = 400;
 /// Some five milliseconds of applying.
 const MOST: usize = 512;
 
-/// Since when leases have waited for their turn without a break, and how many have had it since.
+/// So many leases behind the pace, a second command sets out. With two the thread that applies hardly sleeps, and who is woken on its
+/// core may have to wait; but with one, commands grow fast once applying takes most of the time that the pace allows.
+const BEHIND_FOR_TWO: u64 = 256;
+
+/// None: no lease waits for its turn.
 #[derive(Debug, Default)]
-pub(super) struct Backlog(Option<(u64, u64)>);
+pub(super) struct Backlog(Option<Waiting>);
+
+#[derive(Clone, Copy, Debug)]
+struct Waiting {
+    /// Leases have waited without a break since then.
+    since_ms: u64,
+    /// So many have had their turn since.
+    taken: u64,
+    /// Of them in the last command.
+    last: usize,
+}
 
 impl Backlog {
+    /// Leases by which the pace is missed.
+    fn owed(&self, now_ms: u64) -> u64 {
+        let due = |waiting: Waiting| now_ms.saturating_sub(waiting.since_ms).saturating_mul(A_MS);
+        self.0.map_or(0, |waiting| due(waiting).saturating_sub(waiting.taken))
+    }
+
+    /// Whether another command may set out while so many leases are on their way.
+    pub(super) fn has_room(&self, on_their_way: usize, now_ms: u64) -> bool {
+        let beside = self.0.filter(|_| self.owed(now_ms) >= BEHIND_FOR_TWO).map_or(0, |waiting| waiting.last);
+        on_their_way < FEW_HANDED_OUT + beside
+    }
+
     /// Leases of the next command, at most.
     pub(super) fn piece(&self, now_ms: u64) -> usize {
-        let owed = |(since, taken)| now_ms.saturating_sub(since).saturating_mul(A_MS).saturating_sub(taken);
-        let more = usize::try_from(self.0.map_or(0, owed) / SPREAD).unwrap_or(MOST);
+        let more = usize::try_from((self.owed(now_ms) / BEHIND).saturating_pow(2)).unwrap_or(MOST);
         FEW_HANDED_OUT.saturating_add(more).min(MOST)
     }
 
     /// So many were handed out; `more_wait` behind them.
     pub(super) fn took(&mut self, leases: usize, more_wait: bool, now_ms: u64) {
-        let (since, taken) = self.0.unwrap_or((now_ms, 0));
-        self.0 = more_wait.then_some((since, taken + leases as u64));
+        let before = self.0.unwrap_or(Waiting { since_ms: now_ms, taken: 0, last: 0 });
+        let last = if leases > 0 { leases } else { before.last };
+        self.0 = more_wait.then_some(Waiting { taken: before.taken + leases as u64, last, ..before });
     }
 }
 
@@ -53,14 +80,21 @@ mod tests {
         // One for all of them: the quiet between two backlogs is no debt.
         let mut backlog = Backlog::default();
         for (minute, (command_us, within_ms, at_most)) in (1..).zip([
-            (300, 1_500, 20),
-            (1_000, 2_600, 41),
-            (10_000, 2_900, 401),
+            (300, 1_000, 32),
+            (1_000, 2_800, 41),
+            (10_000, 2_950, 393),
             (100_000, 20_000, MOST),
-            (300, 1_500, 20),
+            (300, 1_000, 32),
         ]) {
             let (ms, largest) = drained(&mut backlog, minute * 60_000, command_us);
             assert!(ms <= within_ms && largest <= at_most, "{command_us} µs: {ms} ms, {largest} leases");
         }
+    }
+
+    #[test]
+    fn one_slow_sync_changes_little() {
+        let mut backlog = Backlog::default();
+        backlog.took(FEW_HANDED_OUT, true, 0);
+        assert_eq!([1, 30, 250].map(|now_ms| backlog.piece(now_ms)), [32, 36, MOST]);
     }
 }

@@ -12,9 +12,13 @@ use crate::{
 /// on the way to the log. etcd waits as long.
 pub(super) const RETRY_MS: u64 = 3_000;
 
-/// While so many leases were handed out and their end was not seen, no others are. With a second command in the log while the first is
-/// applied no thread would ever sleep, and a write would wait for the scheduler's next tick.
-pub(super) const FEW_HANDED_OUT: usize = 20;
+/// While so many leases were handed out and their end was not seen, no others are, unless the pace is missed (`backlog`).
+pub const FEW_HANDED_OUT: usize = 32;
+
+/// So many leases with a key each fill a tenth of the default memtables when they end.
+pub(super) const MANY: usize = 20_000;
+/// Time enough to notice that and to flush.
+const SOON_MS: u64 = 3_000;
 
 /// What is left of a lease is noted once half of it went by since its last renewal, and each time that as much went by
 /// again. A client that lives renews after a third, so its leases cost nothing. Not more often than each second, which is
@@ -240,10 +244,10 @@ impl Expiry {
     }
 
     /// At most `max` leases that ran out and were not handed out within the last [`RETRY_MS`], oldest first, each with
-    /// the log index of its grant; no new ones while [`FEW_HANDED_OUT`] or more are on their way.
+    /// the log index of its grant; no new ones while too many are on their way ([`FEW_HANDED_OUT`]).
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let (mut taken, is_free) = (Vec::new(), deadlines.again.len() < FEW_HANDED_OUT);
+        let (mut taken, is_free) = (Vec::new(), deadlines.backlog.has_room(deadlines.again.len(), now_ms));
         while taken.len() < max
             && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
@@ -270,6 +274,14 @@ impl Expiry {
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
         self.next_due_ms().is_some_and(|due| due <= now_ms)
+    }
+
+    /// Whether many leases are about to run out, as far as the last of them tells: its holder has let half of its time pass.
+    #[must_use]
+    pub fn many_end_soon(&self, now_ms: u64) -> bool {
+        let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
+        let mut soon = deadlines.due.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= SOON_MS);
+        soon.nth(MANY - 1).is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].noted == Noted::Yes)
     }
 
     /// At most `awaited` notes for which somebody waits, and `others` that are due.

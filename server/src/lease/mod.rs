@@ -37,6 +37,6 @@ mod table;
 mod tests;
 mod ttl;
 
-pub use expiry::{Expiry, Note};
+pub use expiry::{Expiry, FEW_HANDED_OUT, Note};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

@@ -168,6 +168,36 @@ fn few_are_on_their_way() {
 }
 
 #[test]
+fn behind_the_pace_two_commands_are_on_their_way_and_never_three() {
+    let mut expiry = Expiry::new();
+    expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
+    let pieces = [5_000, 5_005, 5_010, 5_011, 6_000].map(|now_ms| expiry.take_piece(now_ms));
+    assert_eq!(pieces.each_ref().map(Vec::len), [32, 0, 32, 0, 0]);
+    pieces[0].iter().for_each(|(id, _)| expiry.revoked(*id));
+    assert_eq!([6_000, 6_001].map(|now_ms| expiry.take_piece(now_ms).len()), [512, 0]);
+}
+
+#[test]
+fn the_end_of_many_is_foreseen() {
+    let foreseen = |leases: usize, renewed: bool| {
+        let (mut expiry, ids) = (Expiry::new(), (1..=leases as i64).map(LeaseId));
+        expiry.promote(ids.clone().map(|id| (id, whole(4_000))), 0, 0, 0);
+        if renewed {
+            ids.for_each(|id| assert!(expiry.renew(id, 100).is_some()));
+        }
+        let _ = expiry.take_notes(2_000, 0, leases);
+        [999, 2_000, 4_100].map(|now_ms| expiry.many_end_soon(now_ms))
+    };
+    assert_eq!(foreseen(super::expiry::MANY, false), [false, true, false]);
+    assert_eq!(foreseen(super::expiry::MANY - 1, false), [false; 3]);
+    assert_eq!(
+        foreseen(super::expiry::MANY, true),
+        [false; 3],
+        "short leases that are renewed are always about to end"
+    );
+}
+
+#[test]
 fn left_is_remembered() {
     let (id, ttl_ms) = (LeaseId(1), 100_000);
     let mut expiry = Expiry::new();

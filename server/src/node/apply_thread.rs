@@ -10,7 +10,9 @@
 //! 6. the answers go out, one hand-over and one wake for each runtime. Whatever was answered can be read by anybody.
 
 use std::{
+    ops::RangeInclusive,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -43,6 +45,8 @@ use crate::{
 /// does not wait long for its answer.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Leases of a command that is one of many in a row, and not far behind their pace (`lease::backlog`).
+const ENDED_AT_LEISURE: RangeInclusive<usize> = lease::FEW_HANDED_OUT..=4 * lease::FEW_HANDED_OUT;
 /// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
 /// ten seconds otherwise.
 const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
@@ -157,8 +161,10 @@ impl<Io: LogIo> ApplyThread<Io> {
         batch.bytes = 0;
         let count = entries.len();
         self.state.set_watched(self.shared.inbox.is_watched());
+        let offer_core: fn() = if can_wait(&entries[0]) { thread::yield_now } else { || {} };
+        offer_core();
         let began = Instant::now();
-        let applied = match self.state.apply(entries) {
+        let applied = match self.state.apply_with(entries, offer_core) {
             Ok(applied) => applied,
             Err(stop) => stop_process(stop),
         };
@@ -222,7 +228,7 @@ impl<Io: LogIo> ApplyThread<Io> {
     fn tell(&mut self, applied: Vec<Applied>) {
         let mut leases = Vec::new();
         let term = self.shared.term();
-        let mut members_changed = false;
+        let (mut members_changed, mut more_ran_out) = (false, false);
         for one in applied {
             let effects = one.effects;
             members_changed |= effects.members_changed;
@@ -262,9 +268,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             });
             shared.stats.leases.store(count, Relaxed);
             let noted = leases.iter().any(|effect| matches!(effect, LeaseEffect::Noted { .. }));
-            if shared.keeper.follow(leases.into_iter(), now_ms) {
-                shared.events.attend(|| shared.events.push(Event::MoreRanOut));
-            }
+            more_ran_out = shared.keeper.follow(leases.into_iter(), now_ms);
             if noted {
                 shared.tell(shared.desk.settled(&shared.keeper, now_ms));
             }
@@ -272,6 +276,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         let (index, _) = self.state.applied();
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
+        if more_ran_out {
+            self.shared.events.attend(|| self.shared.events.push(Event::MoreRanOut));
+        }
     }
 }
 
@@ -296,6 +303,14 @@ impl Batch {
 fn is_chore(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
+}
+
+/// Whether the core is offered before it and halfway through. Commands that end many leases keep a core busy, and who was woken there,
+/// as by the answers in front of it, would wait for all of one. Where the cores are taken an offer is dear; then commands grow, and
+/// none is made.
+fn can_wait(committed: &Committed) -> bool {
+    let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
+    matches!(kind, Some(entry::command::Kind::LeaseExpire(ends)) if ENDED_AT_LEISURE.contains(&ends.leases.len()))
 }
 
 /// What is committed must be understood, or this member's state would differ from the others'.

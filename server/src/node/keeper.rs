@@ -4,7 +4,10 @@
 //! index, so a lease is known before its grant is answered, and none is forgotten between the table that a new leader
 //! reads and the first grant of its term. Expiry is proposed in the leader's own term and counts in no other.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{
+    Mutex, MutexGuard,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 
@@ -42,13 +45,16 @@ pub struct Keeper {
     extend_ms: u64,
     /// What every lease gets beyond its TTL: an answer may be so old when its client hears it and begins to count.
     grace_ms: u64,
+    /// See [`Keeper::has_backlog`].
+    backlog: AtomicBool,
 }
 
 impl Keeper {
     /// `election_ms` is what a new leader adds to each lease.
     #[must_use]
     pub fn new(election_ms: u64) -> Self {
-        Self { inner: Mutex::default(), extend_ms: election_ms, grace_ms: fresh_ms(election_ms) }
+        let backlog = AtomicBool::new(false);
+        Self { inner: Mutex::default(), extend_ms: election_ms, grace_ms: fresh_ms(election_ms), backlog }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -107,18 +113,35 @@ impl Keeper {
         Ok(look(&mut inner.expiry))
     }
 
-    /// A command that ends what ran out, and one that notes what is left of leases; bounded, the rest comes with the next
-    /// look.
+    /// With each tick: a command that ends what ran out, and one that notes what is left of leases; bounded, the rest comes with the
+    /// next look.
     pub fn due(&self, term: Term, now_ms: u64) -> Vec<command::Kind> {
-        let due = self.with(term, |expiry| {
-            (expiry.take_piece(now_ms), expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK))
-        });
-        let (expired, notes) = due.unwrap_or_default();
+        let ends = self.ends(term, now_ms);
+        let notes = self.with(term, |expiry| expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK));
+        let leases: Vec<_> = notes.unwrap_or_default().into_iter().map(left).collect();
+        let notes = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
+        ends.into_iter().chain(notes).collect()
+    }
+
+    /// The first of these two alone: it does not wait for a tick when the one before it is applied.
+    pub fn ends(&self, term: Term, now_ms: u64) -> Option<command::Kind> {
+        let taken = self.with(term, |expiry| (expiry.take_piece(now_ms), expiry.has_due(now_ms)));
+        let (expired, more_wait) = taken.unwrap_or_default();
+        self.backlog.store(more_wait, Relaxed);
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
-        let expired = (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }));
-        let leases: Vec<_> = notes.into_iter().map(left).collect();
-        let notes = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
-        expired.into_iter().chain(notes).collect()
+        (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))
+    }
+
+    /// Whether leases waited for their turn at the last look. Takes no lock.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.load(Relaxed)
+    }
+
+    /// See [`Expiry::many_end_soon`].
+    #[must_use]
+    pub fn many_end_soon(&self, now_ms: u64) -> bool {
+        self.lock().expiry.many_end_soon(now_ms)
     }
 }

@@ -102,8 +102,9 @@ impl<Io: LogIo> LogThread<Io> {
                 self.transport.send(released);
             });
         };
-        // Applying may take long. Where no other member waits for this log, and no client either, that holds up nobody.
-        if self.shared.is_sole() && self.batches.is_empty() {
+        // Applying may take long. Where no other member waits for this log, and no client either, that holds up nobody; but while
+        // leases end one command after the other, the next client would always find this thread applying.
+        if self.shared.is_sole() && self.batches.is_empty() && !self.shared.keeper.has_backlog() {
             self.apply.attend(report)
         } else {
             report()

@@ -20,6 +20,7 @@ use super::{
     core::Fetch,
     drive::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
     encode,
+    keeper::Keeper,
     lease_desk::Told,
     log::{LogEntry, LogIo, Persisted},
     mailbox::{Outcome, Ticket},
@@ -37,7 +38,7 @@ use crate::{
     error::Error,
     snapshot::ArchiveMeta,
     state::Reconfigured,
-    types::{LogIndex, MemberId},
+    types::{LogIndex, MemberId, Term},
 };
 
 /// Messages from peers that wait for raft; more are dropped, and raft sends again. At 1 MiB a message the peers' own
@@ -207,7 +208,7 @@ impl<Io: LogIo> RaftThread<Io> {
             inputs.extend(self.input(now_ms, event));
         }
         if more_ran_out {
-            self.mind_leases(now_ms, &mut inputs);
+            self.mind_leases(&mut inputs, |keeper, term| keeper.ends(term, now_ms).into_iter().collect());
         }
         if periodic {
             self.periodic(now_ms, &mut inputs);
@@ -264,7 +265,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         inputs.extend((0..ticks).map(|_| Input::Tick));
         self.shared.set_coarse_ms(now_ms);
-        self.mind_leases(now_ms, inputs);
+        self.mind_leases(inputs, |keeper, term| keeper.due(term, now_ms));
         if now_ms >= self.clock.next_look_ms {
             self.clock.next_look_ms = now_ms + LOOK_MS;
             self.look_after_integrity(now_ms);
@@ -278,12 +279,12 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     /// With each tick, and whenever some were revoked: many leases that ran out come in small pieces, one behind the other.
-    fn mind_leases(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+    fn mind_leases(&mut self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
         let term = self.driver.standing().term;
         if !self.driver.has_applied_what_was_left() {
             return;
         }
-        let due = self.shared.keeper.due(term, now_ms);
+        let due = due(&self.shared.keeper, term);
         if due.is_empty() {
             return;
         }

@@ -6,6 +6,8 @@
 //! - Soon after a compaction the engine is flushed too: history may go only below the *durable* compacted revision,
 //!   because a crash takes the store back to its last flush while dropped files stay dropped. Then history is dropped,
 //!   and what is left of it rewritten at a pace that can be chosen ([`super::history`]).
+//! - So it is shortly before many leases run out on a leader: their end fills most of the memtables, and a flush in the midst of it
+//!   would leave no core for clients.
 //! - The log is cut below what is flushed, but for entries that followers may still ask for.
 //! - When an operator asks for it (`Defragment`), or little of the quota is left and there may be garbage, everything is
 //!   compacted, piece by piece, with a look at all the other work between two pieces.
@@ -56,6 +58,8 @@ pub(super) struct Reclaim<Io: LogIo> {
     dropped: Revision,
     /// The disk had too little room when it was last looked.
     was_scarce: bool,
+    /// Many leases were about to run out then.
+    many_were_to_end: bool,
     squeeze: Squeeze,
 }
 
@@ -94,6 +98,7 @@ impl<Io: LogIo> Reclaim<Io> {
             pending_since: None,
             dropped: Revision::NEVER,
             was_scarce: false,
+            many_were_to_end: false,
             squeeze: Squeeze::default(),
         }
     }
@@ -120,9 +125,11 @@ impl<Io: LogIo> Reclaim<Io> {
             let scarce = self.shared.space.is_scarce();
             // Once: it lets the log be cut, and what is flushed then is what a later flush need not find room for.
             let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
+            let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
+            let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
             let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
             let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
-            if compaction_due || scarce_now || log_is_long || unflushed >= self.keep.flush_entries {
+            if compaction_due || scarce_now || room_wanted || log_is_long || unflushed >= self.keep.flush_entries {
                 self.pending_since = None;
                 let began = Instant::now();
                 self.engine.flush();

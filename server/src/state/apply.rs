@@ -132,6 +132,11 @@ impl State {
     ///
     /// On `Err` this member must stop: it met an entry that it may not apply. Nothing of that entry is in the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
+        self.apply_with(entries, || {})
+    }
+
+    /// As [`State::apply`]; `halfway` is called when all is worked out, before the last engine write.
+    pub fn apply_with(&mut self, entries: Vec<Committed>, halfway: fn()) -> Result<Vec<Applied>, Stop> {
         assert!(self.installing.is_none(), "nothing is applied while another state is on its way");
         let mut writer = self.writer();
         let mut done = Vec::with_capacity(entries.len());
@@ -146,6 +151,7 @@ impl State {
             done.push(self.apply_one(&mut writer, committed)?);
         }
         if !done.is_empty() {
+            halfway();
             self.commit(&mut writer);
         }
         Ok(done)
