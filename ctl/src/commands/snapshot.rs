@@ -11,7 +11,10 @@ use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
 };
-use conclave_server::{node::give_way, restore::Held};
+use conclave_server::{
+    node::{Pace, TURN_BYTES, give_way},
+    restore::Held,
+};
 use ring::digest::{Context, SHA256};
 
 use super::{Session, ask, restore};
@@ -28,6 +31,8 @@ const DIGEST: usize = 32;
 const ALIGNMENT: u64 = 512;
 /// Bytes that wait for a sync at most: members may write to the same disk, and theirs wait for it.
 const SYNC_BYTES: usize = 1 << 20;
+/// Bytes a second below which the core is not offered to others any more: a little less than a member with clients sends.
+const LEAST_RATE: u32 = 20_000_000;
 
 pub(super) async fn run(globals: &Globals, command: Snapshot) -> Result<(), Failure> {
     match command {
@@ -113,6 +118,8 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
     };
     let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
     let mut written = Written::new(file);
+    // The member does the resting.
+    let mut pace = Pace::new(0.0).at_least(LEAST_RATE, TURN_BYTES);
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
@@ -124,7 +131,11 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
         if version.is_empty() {
             version = part.version;
         }
-        written.add(&part.blob)?;
+        for turn in part.blob.chunks(TURN_BYTES) {
+            written.add(turn)?;
+            pace.passed(turn.len());
+            pace.rest(false);
+        }
         progress.show(written.bytes, part.remaining_bytes);
     }
     progress.end();

@@ -10,17 +10,20 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{
-    pace::{LEAST_RATE, Pace, Writes},
+    pace::{LEAST_RATE, Pace, TURN_BYTES, Writes},
     shared::Shared,
     thread::spawn_behind,
 };
 use crate::{
     engine::View,
     etcd_file::Export,
-    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Saving},
+    snapshot::{Archive, ArchiveMeta, Saving},
     state::Point,
     types::Revision,
 };
+
+/// Sent at once, between two rests. The thread that serves clients passes each piece on, and they wait for that (decision 042).
+const PIECE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
@@ -35,9 +38,9 @@ impl BackupFormat {
     /// write it rests so many times as long as it works; with once as long their p99 was 1.8 times the quiet one (`make changes`).
     fn pace(self) -> Pace {
         match self {
-            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2, CHUNK_BYTES),
+            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2, PIECE_BYTES),
             // The state is read twice for it.
-            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE, CHUNK_BYTES),
+            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE, PIECE_BYTES),
         }
     }
 }
@@ -83,9 +86,14 @@ impl Outlet {
         let (mut archive, mut saving) = (Archive::new(view, meta, compacted), Saving::new());
         for number in 0.. {
             let Some(chunk) = archive.chunk_with(number, &mut |bytes| self.pace.passed(bytes)) else { break };
-            saving.pass(&chunk.bytes);
             self.left = self.left.max(chunk.bytes.len() as u64 + 1);
-            self.send(chunk.bytes)?;
+            for piece in chunk.bytes.chunks(PIECE_BYTES) {
+                for turn in piece.chunks(TURN_BYTES) {
+                    saving.pass(turn);
+                    self.pace.passed(turn.len());
+                }
+                self.send(chunk.bytes.slice_ref(piece))?;
+            }
         }
         self.left = 0;
         self.send(saving.end().into())
@@ -96,12 +104,12 @@ impl Outlet {
         let export = Export::measure(view, point, &mut |bytes| {
             self.pace.passed(bytes);
             read += bytes;
-            if read >= CHUNK_BYTES {
+            if read >= PIECE_BYTES {
                 read = 0;
                 self.rest();
             }
         });
-        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, Self { left: export.bytes(), ..self }))
+        export.write(&mut BufWriter::with_capacity(PIECE_BYTES, Self { left: export.bytes(), ..self }))
     }
 
     fn send(&mut self, piece: Bytes) -> io::Result<()> {
@@ -119,7 +127,7 @@ impl Outlet {
 
 impl Write for Outlet {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
         self.send(Bytes::copy_from_slice(piece)).map(|()| piece.len())
     }
 

@@ -182,6 +182,7 @@ pub use self::{
         Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, PEER_PROTOCOL, Recover,
         RecoverState,
     },
+    pace::{Pace, TURN_BYTES},
     pipe::{Giving, Pipe, Taking, pipe},
     publish::Publisher,
     reclaim::{KeepLog, Needed, give_back, give_back_among},

@@ -28,7 +28,7 @@ const MOST_OWED: Duration = Duration::from_secs(2);
 pub(super) const LEAST_RATE: u32 = 44_000_000;
 
 /// Read between two offers of the core: less than a tenth of a millisecond.
-const TURN_BYTES: usize = 16 << 10;
+pub const TURN_BYTES: usize = 16 << 10;
 
 /// Clients have ceased to write when nothing was applied for so long. A piece takes less time than a batch does, so that nothing was
 /// applied since the piece before says nothing.
@@ -56,7 +56,7 @@ impl Writes {
 
 /// See the top of this file.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub struct Pace {
     since: Instant,
     /// Rests are so many times as long as the work.
     rest: f32,
@@ -91,18 +91,21 @@ impl Schedule {
 }
 
 impl Pace {
-    pub(super) fn new(rest: f32) -> Self {
+    /// Rests are `rest` times as long as the work.
+    #[must_use]
+    pub fn new(rest: f32) -> Self {
         Self { since: Instant::now(), rest, schedule: None, hurries: false, bytes: 0 }
     }
 
     /// Rests do not make pieces of `piece_bytes` slower than `rate` bytes a second.
-    pub(super) fn at_least(self, rate: u32, piece_bytes: usize) -> Self {
+    #[must_use]
+    pub fn at_least(self, rate: u32, piece_bytes: usize) -> Self {
         let piece = Duration::from_secs(piece_bytes as u64) / rate;
         Self { schedule: Some(Schedule { began: self.since, piece, due: Duration::ZERO }), ..self }
     }
 
     /// A piece of work is done. Comes back after the rest; there is none if the work must not be slowed down.
-    pub(super) fn rest(&mut self, hurry: bool) {
+    pub fn rest(&mut self, hurry: bool) {
         let now = Instant::now();
         let rest = self.rest_at(now);
         let until = if hurry { now } else { now + rest };
@@ -113,7 +116,7 @@ impl Pace {
     }
 
     /// So many bytes of a piece are done. Now and then whoever waits for this core gets it.
-    pub(super) fn passed(&mut self, bytes: usize) {
+    pub fn passed(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= TURN_BYTES {
             self.bytes = 0;
