@@ -151,19 +151,19 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             if let Some(readers) = &readers {
                 readers.warm().await;
             }
-            let before = cpu::stolen()?;
+            let before = cpu::Ticks::now()?;
             let quiet = measure(&all(&cluster), OPEN, Some(rate), plan.seconds)?;
-            let quiet_stolen = stolen_since(before)?;
+            let quiet_stolen = before.stolen_since()?;
             if name != "compaction" {
                 forget(&cluster.urls()[0]).await?;
             }
             let generator = Generator::start(&cluster.urls(), rate)?;
             generator.warm().await;
-            let before = cpu::stolen()?;
+            let before = cpu::Ticks::now()?;
             let elsewhere = tempfile::tempdir_in(&plan.backup_to)
                 .with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
             let took = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
-            let stolen = stolen_since(before)?;
+            let stolen = before.stolen_since()?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
             let p99 = number("p99_ms")?;
@@ -190,12 +190,6 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
         }));
     }
     Ok(cases)
-}
-
-/// The part of the cores' time that a hypervisor gave to others since [`cpu::stolen`] said this.
-fn stolen_since(before: [f64; 2]) -> Result<f64> {
-    let after = cpu::stolen()?;
-    Ok((after[0] - before[0]) / (after[1] - before[1]))
 }
 
 fn all(cluster: &Growing) -> Target<'_> {

@@ -35,11 +35,26 @@ pub fn seconds_of(pid: u32) -> Result<f64> {
     Ok(ticks / USER_HZ)
 }
 
-/// Time of all cores so far, in ticks: what a hypervisor gave to others although this machine had work, and all of it.
-pub(super) fn stolen() -> Result<[f64; 2]> {
-    let stat = fs::read_to_string("/proc/stat")?;
-    let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
-    Ok([*ticks.get(7).context("no stolen time")?, ticks.iter().sum()])
+/// Time of all cores so far, in ticks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticks {
+    /// What a hypervisor gave to others although this machine had work.
+    stolen: f64,
+    all: f64,
+}
+
+impl Ticks {
+    pub(super) fn now() -> Result<Self> {
+        let stat = fs::read_to_string("/proc/stat")?;
+        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        Ok(Self { stolen: *ticks.get(7).context("no stolen time")?, all: ticks.iter().sum() })
+    }
+
+    /// The part of the cores' time that was stolen since then.
+    pub(super) fn stolen_since(self) -> Result<f64> {
+        let now = Self::now()?;
+        Ok((now.stolen - self.stolen) / (now.all - self.all))
+    }
 }
 
 fn read(path: &Path) -> Result<f64> {

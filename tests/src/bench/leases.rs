@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{background::median, commit, machine};
+use super::{background::median, commit, cpu::Ticks, machine};
 use crate::{
     client::Client,
     process::{Kind, Options, Server, free_ports},
@@ -39,6 +39,10 @@ pub struct Plan {
 const LOADERS: i64 = 128;
 /// A quiet stretch long enough for a 99th percentile of a few thousand puts.
 const QUIET: Duration = Duration::from_secs(10);
+/// A member makes room for the end of many leases within this time before it. What that costs is shown too.
+const BEFORE: Duration = Duration::from_secs(3);
+/// For which the end of a lease is awaited.
+const LONGEST: Duration = Duration::from_secs(1_800);
 
 /// Runs the plan; what it measured, as JSON. Conclave is the first of `servers`.
 ///
@@ -70,11 +74,14 @@ pub fn markdown(result: &Value) -> String {
     let mut out = format!(
         "# Leases that run out at once\n\nOne member, commit {commit}, {machine}. {} leases with a key each have the same deadline. \
          {} puts a second arrive (open loop): for {} s while all is quiet, and from when the first lease is gone until the last one \
-         is. Medians of the rounds.\n\n\
-         | server | all gone, s | each | quiet p99, ms | p99 meanwhile, ms | ratio | each | puts that failed |\n|---|--:|---|--:|--:|--:|---|--:|\n",
+         is. Before: the {} s in front of that, in which Conclave flushes its memtables. Stolen: what a hypervisor took of the cores, \
+         quiet and meanwhile. Medians of the rounds.\n\n\
+         | server | all gone, s | each | quiet p99, ms | p99 before, ms | p99 meanwhile, ms | ratio | each | stolen, % | puts that failed |\n\
+         |---|--:|---|--:|--:|--:|--:|---|---|--:|\n",
         result["leases"],
         result["rate"],
         QUIET.as_secs(),
+        BEFORE.as_secs(),
     );
     for server in result["servers"].as_array().into_iter().flatten() {
         let rounds = server["rounds"].as_array().map_or(&[][..], Vec::as_slice);
@@ -82,12 +89,16 @@ pub fn markdown(result: &Value) -> String {
             let figures = rounds.iter().map(|round| format!("{:.2}", round[field].as_f64().unwrap_or(f64::NAN)));
             figures.collect::<Vec<_>>().join(", ")
         };
-        let [took, quiet, busy, ratio, failed] =
-            ["all_gone_s", "quiet_p99_ms", "meanwhile_p99_ms", "ratio", "failed"].map(|field| median(rounds, field));
+        let [took, quiet, before, busy, ratio, failed] =
+            ["all_gone_s", "quiet_p99_ms", "before_p99_ms", "meanwhile_p99_ms", "ratio", "failed"]
+                .map(|field| median(rounds, field));
+        let percent = |round: &Value, field: &str| 100.0 * round[field].as_f64().unwrap_or(f64::NAN);
+        let stolen = |round| format!("{:.0}/{:.0}", percent(round, "quiet_stolen"), percent(round, "stolen"));
+        let stolen = rounds.iter().map(stolen).collect::<Vec<_>>().join(", ");
         let (name, times, ratios) = (server["server"].as_str().unwrap_or_default(), each("all_gone_s"), each("ratio"));
         let _ = writeln!(
             out,
-            "| {name} | **{took:.2}** | {times} | {quiet:.2} | {busy:.2} | **{ratio:.2}** | {ratios} | {failed} |"
+            "| {name} | **{took:.2}** | {times} | {quiet:.2} | {before:.2} | {busy:.2} | **{ratio:.2}** | {ratios} | {stolen} | {failed} |"
         );
     }
     out
@@ -101,37 +112,42 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
     let began = Instant::now();
     grant(&Client::connect(&server.url()).await?, plan).await?;
     let granting = began.elapsed();
-    ensure!(granting.as_secs() < plan.ttl.unsigned_abs() / 2, "granting took {granting:?}: give a longer --ttl");
     server.stop()?;
+    // A lease that was noted as half gone would end before the others.
+    let lived = began.elapsed();
+    ensure!(lived.as_secs() < plan.ttl.unsigned_abs() / 2, "granting and stopping took {lived:?}: give a longer --ttl");
     let server = Server::start(kind, &options)?;
     let client = Client::connect(&server.url()).await?;
     ensure!(left(&client).await? == plan.leases, "leases are gone already");
 
+    measure(&client, kind, plan, granting).await
+}
+
+async fn measure(client: &Client, kind: Kind, plan: &Plan, granting: Duration) -> Result<Value> {
+    let puts = Puts::start(client, kind, plan.rate);
     // The first stretch is that of a member that has just started, whose caches are cold.
-    let mut quiet = Latencies::default();
-    for _ in 0..2 {
-        let puts = Puts::start(&client, kind, plan.rate);
-        tokio::time::sleep_until((Instant::now() + QUIET).into()).await;
-        quiet = puts.stop().await?;
-    }
-    // Nothing is measured until shortly before: a stretch of the same length, with the same puts.
-    let busy = loop {
-        let puts = Puts::start(&client, kind, plan.rate);
-        let (first, gone) = watch(&client, plan.leases, QUIET).await?;
-        let puts = puts.stop().await?;
-        if let Some(gone) = gone {
-            break (first.context("what is gone began to go")?, gone, puts);
-        }
-    };
-    let (first, gone, puts) = busy;
-    let took = (gone - first).as_secs_f64();
-    let (during, failed) = (puts.during(first, gone), quiet.failed() + puts.failed());
-    let (quiet_p99, busy_p99) = (quiet.p99(), during.p99());
-    let ratio = busy_p99.as_secs_f64() / quiet_p99.as_secs_f64();
+    let calm = Instant::now() + QUIET;
+    tokio::time::sleep_until(calm.into()).await;
+    let ticks = Ticks::now()?;
+    tokio::time::sleep_until((calm + QUIET).into()).await;
+    let quiet_stolen = ticks.stolen_since()?;
+    let first = seen(async || {
+        let asked = Instant::now();
+        Ok((!is_there(client, 1).await?).then_some(asked))
+    })
+    .await?;
+    let ticks = Ticks::now()?;
+    let last = seen(async || all_gone(client, plan.leases).await).await?;
+    let (stolen, puts) = (ticks.stolen_since()?, puts.stop().await?);
+    ensure!(first - BEFORE >= calm + QUIET, "leases ran out too soon for a quiet stretch: give a longer --ttl");
+    let [quiet, before, during] =
+        [(calm, calm + QUIET), (first - BEFORE, first), (first, last)].map(|(from, to)| puts.during(from, to));
+    let ms = |time: Duration| time.as_secs_f64() * 1e3;
     Ok(json!({
-        "granting_s": granting.as_secs_f64(), "all_gone_s": took, "puts_quiet": quiet.0.len(), "puts_meanwhile": during.0.len(),
-        "quiet_p99_ms": quiet_p99.as_secs_f64() * 1e3, "meanwhile_p99_ms": busy_p99.as_secs_f64() * 1e3,
-        "meanwhile_max_ms": during.max().as_secs_f64() * 1e3, "ratio": ratio, "failed": failed,
+        "granting_s": granting.as_secs_f64(), "all_gone_s": (last - first).as_secs_f64(), "puts_quiet": quiet.0.len(),
+        "puts_meanwhile": during.0.len(), "quiet_p99_ms": ms(quiet.p99()), "before_p99_ms": ms(before.p99()),
+        "meanwhile_p99_ms": ms(during.p99()), "meanwhile_max_ms": ms(during.max()), "ratio": ms(during.p99()) / ms(quiet.p99()),
+        "failed": puts.failed(), "quiet_stolen": quiet_stolen, "stolen": stolen,
     }))
 }
 
@@ -171,34 +187,30 @@ async fn left(client: &Client) -> Result<i64> {
     Ok(client.kv.clone().range(range).await?.into_inner().count)
 }
 
-/// When the first lease was seen gone, and all of them, if that is within the time. All run out at the same moment and go in the
-/// order of their ids, so it is enough to look for one: to count those that are left is work for the server that would be measured
-/// with the rest.
-async fn watch(client: &Client, all: i64, time: Duration) -> Result<(Option<Instant>, Option<Instant>)> {
-    let (until, mut first) = (Instant::now() + time, None);
-    let mut looks = tokio::time::interval(Duration::from_millis(20));
-    loop {
-        looks.tick().await;
-        let before = Instant::now();
-        if first.is_none() && !is_there(client, 1).await? {
-            first = Some(before);
-        }
-        if first.is_some() && !is_there(client, all).await? {
-            // The count only confirms it, and steps over all that was deleted: puts that wait for that do not wait for leases.
-            let gone = Instant::now();
-            if left(client).await? == 0 {
-                return Ok((first, Some(gone)));
-            }
-        }
-        // Once they go, it is waited for the end.
-        if first.is_none() && before > until {
-            return Ok((None, None));
+/// Since when all are gone, if they are. They run out at the same moment and go in the order of their ids, so it is enough to look for
+/// one: to count those that are left is work for the server that would be measured with the rest.
+async fn all_gone(client: &Client, last: i64) -> Result<Option<Instant>> {
+    if is_there(client, last).await? {
+        return Ok(None);
+    }
+    // The count only confirms it, and steps over all that was deleted: puts that wait for that do not wait for leases.
+    let gone = Instant::now();
+    Ok((left(client).await? == 0).then_some(gone))
+}
+
+/// Looks again and again until it is there.
+async fn seen(look: impl AsyncFn() -> Result<Option<Instant>>) -> Result<Instant> {
+    let (until, mut looks) = (Instant::now() + LONGEST, tokio::time::interval(Duration::from_millis(20)));
+    while looks.tick().await.into_std() < until {
+        if let Some(when) = look().await? {
+            return Ok(when);
         }
     }
+    bail!("leases are still there after {LONGEST:?}")
 }
 
 /// When each put was due, how long after that it was answered, and whether by an error: etcd refuses writes when it applies too far behind.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct Latencies(Vec<(Instant, Duration, bool)>);
 
 impl Latencies {
