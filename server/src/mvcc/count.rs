@@ -23,10 +23,8 @@ const MOST: u64 = 1000;
 /// Neighbours with at most this many together become one. Below `MOST`, so that it takes a good number of creations
 /// until they are cut again.
 const JOINED: u64 = 750;
-/// A piece with at most this many keys looks for a neighbour to join.
+/// Only the last piece stays with so few keys.
 const SMALL: u64 = 192;
-/// It looks only when its number of keys passes a multiple of this, so that most deletions do not.
-const STEP: u64 = 64;
 
 /// First byte of an end that is a key and a zero byte.
 const BEHIND_KEY: u8 = 0;
@@ -116,31 +114,40 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
 
 /// Keys, in ascending order, are no more; `cur` no longer has them.
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
-    let mut rest = keys;
+    let (mut rest, mut small) = (keys, Vec::new());
     while let Some(first) = rest.first() {
         let piece = find(batch, first).expect("a key that existed is counted in a piece");
         let here = rest.partition_point(|key| piece.holds(key));
-        shrink(batch, &piece, here as u64);
+        let keys = piece.keys.checked_sub(here as u64).expect("a piece counts every key that it holds");
+        put(batch, &piece.end, keys);
+        if keys <= SMALL {
+            small.push(piece.end);
+        }
         rest = &rest[here..];
     }
+    // Only now do all pieces agree with `cur`.
+    small.iter().for_each(|end| refill(batch, end));
 }
 
-fn shrink(batch: &mut Batch, piece: &Piece, by: u64) {
-    let keys = piece.keys.checked_sub(by).expect("a piece counts every key that it holds");
-    if keys > SMALL || keys / STEP == piece.keys / STEP {
-        return put(batch, &piece.end, keys);
+/// A small piece joins the next one, or takes keys from it until both have as many. The last one stays as small as it is.
+///
+/// Never the one before it: keys mostly go in their order, so on the left lie the ends of all pieces that have gone, and the way back
+/// leads over every version of each (decisions 042 and 043).
+fn refill(batch: &mut Batch, end: &[u8]) {
+    let Some(right_start) = user_end(end) else { return };
+    let (piece, right) = with_right(batch, end);
+    // The one before it has joined it meanwhile.
+    if piece.keys > SMALL {
+        return;
     }
-    // Right first. Keys mostly go in their order, so on the left lie the ends of all pieces that have gone, and the way back leads over
-    // every version of each (decision 042).
-    if let Some(right) = right_of(batch, &piece.end).filter(|right| right.keys + keys <= JOINED) {
-        batch.delete(&Key::Count(&piece.end));
-        put(batch, &right.end, right.keys + keys);
-    } else if let Some(left) = left_of(batch, &piece.end).filter(|left| left.keys + keys <= JOINED) {
-        batch.delete(&Key::Count(&left.end));
-        put(batch, &piece.end, left.keys + keys);
-    } else {
-        put(batch, &piece.end, keys);
+    let both = piece.keys + right.keys;
+    batch.delete(&Key::Count(end));
+    if both <= JOINED {
+        return put(batch, &right.end, both);
     }
+    let last = key_number(batch, right_start, both / 2 - piece.keys);
+    put(batch, &end_behind(&last), both / 2);
+    put(batch, &right.end, both - both / 2);
 }
 
 fn put(batch: &mut Batch, end: &[u8], keys: u64) {
@@ -160,11 +167,12 @@ fn left_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
     Some(Piece { end, keys: decode_count(&keys) })
 }
 
-fn right_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
+/// The piece that ends there, which is not the last, and the next one.
+fn with_right(read: &impl Read, end: &[u8]) -> (Piece, Piece) {
     let mut pieces = read.scan(Family::Count, end, None);
-    assert!(pieces.valid() && pieces.key() == end, "a piece that was found is there");
+    let piece = Piece::at(&pieces).filter(|piece| piece.end == end).expect("a piece that was found is there");
     pieces.next();
-    Piece::at(&pieces)
+    (piece, Piece::at(&pieces).expect("the last piece ends behind all keys"))
 }
 
 /// The `number`th key, from 1, at or above `from`.

@@ -151,7 +151,7 @@ fn counts_equal_a_walk() {
     let engine = Engine::memory();
     let mut keys: BTreeSet<Bytes> = BTreeSet::new();
     let mut revision = Revision::FIRST;
-    let (mut most_pieces, mut fewest_pieces_after) = (0, usize::MAX);
+    let mut most_pieces = 0;
     for round in 0..60 {
         let mut batch = Batch::new(engine.view());
         revision = revision.next();
@@ -173,7 +173,6 @@ fn counts_equal_a_walk() {
         engine.write(batch);
         check_counts(&engine, &keys, &mut rng);
         most_pieces = most_pieces.max(pieces(&engine).len());
-        fewest_pieces_after = if round > 30 { fewest_pieces_after.min(pieces(&engine).len()) } else { usize::MAX };
     }
     assert!(most_pieces > 8, "pieces must be cut: {most_pieces}");
     assert!(keys.len() > 2000);
@@ -195,23 +194,31 @@ fn counts_equal_a_walk() {
         }
         engine.write(batch);
         check_counts(&engine, &keys, &mut rng);
-        // Of two neighbours at most one is small.
-        assert!(pieces(&engine).len() <= 2 + 2 * keys.len() / 128, "{:?} for {} keys", pieces(&engine), keys.len());
     }
 }
 
 /// To look to the left would cost ever more while keys go in their order.
 #[test]
-fn a_small_piece_joins_the_next_one_first() {
-    let engine = Engine::memory();
-    let mut batch = Batch::new(engine.view());
-    let mut changes = Changes::new(&mut batch, Revision::FIRST.next(), Sub(0));
-    for number in 0..1_510 {
-        changes.put(&key(number), &Bytes::new(), LeaseId::NONE);
+fn a_small_piece_joins_the_next_one_or_takes_from_it() {
+    // In the last case the same deletion reaches into the next piece.
+    for (keys, deleted, left) in [
+        (1_510, 500..900, &[500, 610][..]),
+        (2_000, 500..900, &[500, 550, 550]),
+        (1_510, 1_000..1_500, &[500, 500, 10]),
+        (2_000, 600..1_100, &[500, 500, 500]),
+    ] {
+        let engine = Engine::memory();
+        let mut batch = Batch::new(engine.view());
+        let mut changes = Changes::new(&mut batch, Revision::FIRST.next(), Sub(0));
+        for number in 0..keys {
+            changes.put(&key(number), &Bytes::new(), LeaseId::NONE);
+        }
+        assert_eq!(changes.delete(&KeyRange::parse(&key(deleted.start), &key(deleted.end))).rest, None);
+        engine.write(batch);
+        assert_eq!(pieces(&engine), left, "{keys} keys without {deleted:?}");
+        let kept = (0..keys).filter(|number| !deleted.contains(number)).map(key).collect();
+        check_counts(&engine, &kept, &mut ChaCha8Rng::seed_from_u64(1));
     }
-    assert_eq!(changes.delete(&KeyRange::parse(&key(500), &key(900))).kvs.len(), 400);
-    engine.write(batch);
-    assert_eq!(pieces(&engine), [500, 610]);
 }
 
 fn check_counts(engine: &Engine, keys: &BTreeSet<Bytes>, rng: &mut ChaCha8Rng) {
@@ -219,6 +226,11 @@ fn check_counts(engine: &Engine, keys: &BTreeSet<Bytes>, rng: &mut ChaCha8Rng) {
     assert_eq!(count(&view, &everything()), keys.len() as u64);
     assert_eq!(pieces(engine).iter().sum::<u64>(), keys.len() as u64);
     assert!(pieces(engine).iter().all(|keys| *keys <= 1000));
+    assert!(
+        pieces(engine).iter().rev().skip(1).all(|keys| *keys > 192),
+        "only the last is small: {:?}",
+        pieces(engine)
+    );
     for _ in 0..4 {
         let (from, to) = (rng.random_range(0..16000), rng.random_range(0..16000));
         let range = match rng.random_range(0..4) {
