@@ -2,14 +2,13 @@
 
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
     ops::Bound::{Excluded, Included, Unbounded},
 };
 
 use bytes::Bytes;
 use self_cell::self_cell;
 
-use super::{Cursor, Family, Key, Read, View, rocks::RocksCursor};
+use super::{Cursor, Family, Key, Read, View, rocks::RocksCursor, writes::Writes};
 
 /// One cursor a family, made when it is needed first.
 pub(super) type Finders<'v> = [Option<RocksCursor<'v>>; Family::ALL.len()];
@@ -29,7 +28,7 @@ self_cell!(
 /// Entries of one batch must read each other's writes, for they are applied one after the other and written together.
 pub struct Batch {
     base: Base,
-    families: [BTreeMap<Vec<u8>, Option<Bytes>>; Family::ALL.len()],
+    families: [Writes; Family::ALL.len()],
     bytes: usize,
     digest: u32,
 }
@@ -49,19 +48,22 @@ impl Batch {
         self.set(key, None);
     }
 
-    /// Of each key what `get` says; all are of one family. The store is asked for all of them at once, which costs it less.
+    /// Of each key what `get` says; all are of one family. The store is asked for many at once, which costs it less, and least if
+    /// they ascend.
+    ///
+    /// It may end early, behind values of `enough` bytes together. Where exactly differs from store to store.
     #[must_use]
-    pub fn get_each(&self, keys: &[Key<'_>]) -> Vec<Option<Bytes>> {
-        let known: Vec<_> = keys.iter().map(|key| self.known(key)).collect();
-        let asked: Vec<_> = keys.iter().zip(&known).filter_map(|(key, known)| known.is_none().then_some(key)).collect();
-        let mut found = self.base.borrow_owner().get_each(&asked).into_iter();
-        known.into_iter().map(|known| known.unwrap_or_else(|| found.next().flatten())).collect()
+    pub fn get_each(&self, keys: &[Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
+        let own: Vec<_> = keys.iter().map(|key| self.own(key)).collect();
+        let asked: Vec<_> = keys.iter().zip(&own).filter_map(|(key, own)| own.is_none().then_some(key)).collect();
+        let mut found = self.base.borrow_owner().get_each(&asked, enough).into_iter();
+        own.into_iter().map_while(|own| own.cloned().or_else(|| found.next())).collect()
     }
 
-    /// What a key holds, if that can be told without the store.
-    fn known(&self, key: &Key<'_>) -> Option<Option<Bytes>> {
-        let written = self.families[key.family() as usize].get(key.bytes().as_ref());
-        written.cloned().or_else(|| self.base.borrow_owner().written_last(key).map(Some))
+    /// What this batch made of a key, if anything.
+    fn own(&self, key: &Key<'_>) -> Option<&Option<Bytes>> {
+        let writes = &self.families[key.family() as usize];
+        if writes.is_empty() { None } else { writes.get(key.bytes().as_ref()) }
     }
 
     fn set(&mut self, key: &Key<'_>, value: Option<Bytes>) {
@@ -82,7 +84,7 @@ impl Batch {
     /// The first entry at or above `at`.
     #[must_use]
     pub fn first_from(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
-        let mut writes = self.families[family as usize].range::<[u8], _>((Included(at), Unbounded)).peekable();
+        let mut writes = self.families[family as usize].range(Included(at), Unbounded).peekable();
         let mut below = self.first_below(family, at);
         loop {
             match (writes.peek(), below) {
@@ -116,26 +118,31 @@ impl Batch {
         self.bytes
     }
 
+    /// Keys that were put or deleted.
+    pub(super) fn keys(&self) -> usize {
+        self.families.iter().map(Writes::len).sum()
+    }
+
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.families.iter().all(BTreeMap::is_empty)
+        self.families.iter().all(Writes::is_empty)
     }
 
     /// What was written in one family.
     pub(super) fn written(&self, family: Family) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
-        self.families[family as usize].iter().map(|(key, value)| (key.as_slice(), value.as_ref()))
+        self.families[family as usize].range(Unbounded, Unbounded).map(|(key, value)| (key.as_slice(), value.as_ref()))
     }
 
     /// What was written, by family and key; no value means deleted.
     pub(super) fn into_writes(self) -> impl Iterator<Item = (Family, Vec<u8>, Option<Bytes>)> {
         let families = Family::ALL.into_iter().zip(self.families);
-        families.flat_map(|(family, writes)| writes.into_iter().map(move |(key, value)| (family, key, value)))
+        families.flat_map(|(family, writes)| writes.into_all().map(move |(key, value)| (family, key, value)))
     }
 }
 
 impl Read for Batch {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        self.known(key).unwrap_or_else(|| self.base.borrow_owner().stored(key))
+        self.own(key).cloned().unwrap_or_else(|| self.base.borrow_owner().get(key))
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
@@ -144,7 +151,7 @@ impl Read for Batch {
         if writes.is_empty() || to.is_some_and(|to| to <= from) {
             return base;
         }
-        let overlay = writes.range::<[u8], _>((Included(from), to.map_or(Unbounded, Excluded)));
+        let overlay = writes.range(Included(from), to.map_or(Unbounded, Excluded));
         Cursor::merged(base, overlay)
     }
 
@@ -155,7 +162,7 @@ impl Read for Batch {
         loop {
             let below = self.base.borrow_owner().last(family, &at, bound_is_open);
             let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
-            match (writes.range::<[u8], _>((Unbounded, upper)).next_back(), below) {
+            match (writes.range(Unbounded, upper).next_back(), below) {
                 (None, below) => return below,
                 (Some((key, _)), Some(below)) if *key < below.0 => return Some(below),
                 (Some((key, Some(value))), _) => return Some((key.clone(), value.clone())),

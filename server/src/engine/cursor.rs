@@ -1,10 +1,6 @@
 //! One way to walk a family in key order, whatever it is read from.
 
-use std::collections::btree_map;
-
-use bytes::Bytes;
-
-use super::{memory::MemoryCursor, rocks::RocksCursor};
+use super::{memory::MemoryCursor, rocks::RocksCursor, writes};
 
 /// Stands on an entry while [`Cursor::valid`]; what it lends is good until it moves.
 pub struct Cursor<'a>(Inner<'a>);
@@ -25,7 +21,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// `base` as changed by `overlay`, both over the same bounds.
-    pub(super) fn merged(base: Cursor<'a>, overlay: Overlay<'a>) -> Self {
+    pub(super) fn merged(base: Cursor<'a>, overlay: writes::Range<'a>) -> Self {
         let mut merged = Merged { base, overlay, head: None };
         merged.settle();
         Self(Inner::Merged(Box::new(merged)))
@@ -89,13 +85,10 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// What a batch says of one family within the cursor's bounds: a value, or that the key is gone.
-pub(super) type Overlay<'a> = btree_map::Range<'a, Vec<u8>, Option<Bytes>>;
-
 /// The overlay's next put is `head` when it stands at or below the base's entry; else the base's entry is current.
 struct Merged<'a> {
     base: Cursor<'a>,
-    overlay: Overlay<'a>,
+    overlay: writes::Range<'a>,
     head: Option<(&'a [u8], &'a [u8])>,
 }
 

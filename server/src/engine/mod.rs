@@ -36,6 +36,7 @@ mod key;
 
 mod batch;
 mod cursor;
+mod writes;
 
 mod history;
 mod manifest;
@@ -43,6 +44,7 @@ mod memory;
 mod recent;
 mod rocks;
 mod scrub;
+mod several;
 mod stores;
 mod sweep;
 mod tuning;
@@ -381,28 +383,6 @@ impl View {
         (!gave_up.load(Ordering::Relaxed)).then_some(found)
     }
 
-    /// A value that was written lately need not be looked for.
-    fn written_last(&self, key: &Key<'_>) -> Option<Bytes> {
-        if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None }
-    }
-
-    fn stored(&self, key: &Key<'_>) -> Option<Bytes> {
-        match &*self.seen {
-            Seen::Rocks(view) => view.get(key.family(), &key.bytes()),
-            Seen::Memory(view) => view.get(key.family(), &key.bytes()),
-        }
-    }
-
-    fn get_each(&self, keys: &[&Key<'_>]) -> Vec<Option<Bytes>> {
-        match (&*self.seen, keys) {
-            (Seen::Rocks(view), [first, _, ..]) => {
-                let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
-                view.get_each(first.family(), encoded.iter().map(AsRef::as_ref))
-            }
-            _ => keys.iter().map(|key| self.stored(key)).collect(),
-        }
-    }
-
     /// The first entry at or above `at`, by a cursor that is kept for the next time.
     fn first_from<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
         match &*self.seen {
@@ -428,7 +408,12 @@ impl View {
 
 impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        self.written_last(key).or_else(|| self.stored(key))
+        // A value that was written lately need not be looked for.
+        let written_last = if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None };
+        written_last.or_else(|| match &*self.seen {
+            Seen::Rocks(view) => view.get(key.family(), &key.bytes()),
+            Seen::Memory(view) => view.get(key.family(), &key.bytes()),
+        })
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {

@@ -199,8 +199,8 @@ impl Rocks {
     }
 
     pub(super) fn write(&self, batch: Batch) {
-        // Growing the buffer would copy it; the slack is for the heads of the records, about 12 bytes each.
-        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + batch.bytes() / 8 + 1024);
+        // Growing the buffer would copy it; the batch and each record have a head of 12 bytes at most.
+        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
         self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         for (family, key, value) in batch.into_writes() {
             let family = self.family(family);

@@ -7,6 +7,7 @@ mod haste;
 mod recent;
 mod reclaim;
 mod replace;
+mod several;
 mod squeeze;
 mod sweep;
 
@@ -169,7 +170,7 @@ fn script(mut engine: Engine, seed: u64, crash: &mut dyn FnMut(Engine, &mut ChaC
             let several: Vec<_> = (0..rng.random_range(0..5)).map(|_| random_key(&mut rng)).collect();
             let keys: Vec<_> = several.iter().map(|key| scripted_key(family, key)).collect();
             let held: Vec<_> = several.iter().map(|key| model.get(&(family, key.clone())).cloned()).collect();
-            assert_eq!(batch.get_each(&keys), held, "{family:?} {several:?}");
+            assert_eq!(batch.get_each(&keys, usize::MAX), held, "{family:?} {several:?}");
         }
         engine.write(batch);
         check(&engine.view(), &model, &mut rng);

@@ -107,8 +107,14 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
         Family::Log => 3,
-        Family::Cur | Family::Idx | Family::Gone | Family::Leases | Family::LeaseKeys | Family::Meta => 6,
-        Family::Count | Family::Requests | Family::Auth | Family::Members => 48,
+        Family::Cur
+        | Family::Idx
+        | Family::Gone
+        | Family::Count
+        | Family::Leases
+        | Family::LeaseKeys
+        | Family::Meta => 6,
+        Family::Requests | Family::Auth | Family::Members => 48,
     };
     (options.memtable_bytes / part).max(SMALLEST_MEMTABLE)
 }

@@ -49,7 +49,7 @@ pub fn standing(read: &impl Read, id: LeaseId) -> Option<Standing> {
 #[must_use]
 pub fn each_standing(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<Standing>> {
     let keys: Vec<_> = ids.iter().copied().map(Key::Lease).collect();
-    let values = batch.get_each(&keys).into_iter().zip(ids);
+    let values = batch.get_each(&keys, usize::MAX).into_iter().zip(ids);
     values.map(|(value, id)| value.map(|value| read_standing(*id, &value))).collect()
 }
 

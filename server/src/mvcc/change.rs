@@ -22,9 +22,6 @@ const DELETE_BYTES: usize = 1 << 20;
 /// What a deleted key is counted as beside its own bytes, so that a million tiny keys are not one piece.
 const DELETE_OVERHEAD: usize = 128;
 
-/// Keys whose values are read together, at most; that many of the largest size are 48 MiB.
-const DELETE_AT_ONCE: usize = 32;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Put,
@@ -150,18 +147,16 @@ impl<'b> Changes<'b> {
     ///
     /// Together, because to find where a key is counted costs as much as to delete it.
     pub fn delete_each(&mut self, keys: &[&Bytes]) -> Vec<KeyValue> {
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
-        // More at a time as long as they turn out to be small.
-        let mut at_once = 1;
-        while kvs.len() < keys.len() && bytes < DELETE_BYTES {
-            let next = &keys[kvs.len()..keys.len().min(kvs.len() + at_once)];
-            let held = self.batch.get_each(&next.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>());
-            for (key, holder) in next.iter().zip(held) {
-                let holder = holder.expect("a key that is to be deleted exists");
-                bytes += key.len() + holder.len() + DELETE_OVERHEAD;
-                kvs.push(self.delete_one(Bytes::clone(key), &holder));
+        let held = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
+        let (mut kvs, mut bytes) = (Vec::with_capacity(held.len()), 0);
+        for (key, holder) in keys.iter().zip(held) {
+            let holder = holder.expect("a key that is to be deleted exists");
+            bytes += key.len() + holder.len() + DELETE_OVERHEAD;
+            kvs.push(self.delete_one(Bytes::clone(key), &holder));
+            // No later than where the read ended, so a piece is the same on all members.
+            if bytes >= DELETE_BYTES {
+                break;
             }
-            at_once = (2 * at_once).min(DELETE_AT_ONCE);
         }
         let mut gone: Vec<_> = kvs.iter().map(|kv| &kv.key[..]).collect();
         gone.sort_unstable();

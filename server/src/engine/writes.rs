@@ -1,0 +1,78 @@
+//! What a batch says of one family, in the order of the keys.
+//!
+//! Writes mostly come in that order: changes always do, and so does what ends with leases. For a tree that is the dearest case, since
+//! each is compared with all of the last node on every level. So these are only appended.
+
+use std::{
+    collections::{BTreeMap, btree_map},
+    iter::{Chain, Map},
+    ops::Bound::{self, Excluded, Included, Unbounded},
+    slice,
+};
+
+use bytes::Bytes;
+
+/// An encoded key, and its value or that it is gone.
+type Write = (Vec<u8>, Option<Bytes>);
+type Lent<'a> = (&'a Vec<u8>, &'a Option<Bytes>);
+
+/// Writes within bounds, ascending.
+pub(super) type Range<'a> =
+    Chain<btree_map::Range<'a, Vec<u8>, Option<Bytes>>, Map<slice::Iter<'a, Write>, fn(&'a Write) -> Lent<'a>>>;
+
+#[derive(Default)]
+pub(super) struct Writes {
+    tree: BTreeMap<Vec<u8>, Option<Bytes>>,
+    /// Ascending, and above all of `tree`.
+    appended: Vec<Write>,
+}
+
+impl Writes {
+    /// Comes back with the write that this one replaces.
+    pub(super) fn insert(&mut self, key: Vec<u8>, value: Option<Bytes>) -> Option<Option<Bytes>> {
+        let last = self.appended.last().map(|(last, _)| last).or_else(|| self.tree.keys().next_back());
+        if last.is_none_or(|last| *last < key) {
+            self.appended.push((key, value));
+            return None;
+        }
+        self.tree.extend(self.appended.drain(..));
+        self.tree.insert(key, value)
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+        let appended = self.appended.binary_search_by(|(other, _)| other.as_slice().cmp(key));
+        appended.map_or_else(|_| self.tree.get(key), |at| Some(&self.appended[at].1))
+    }
+
+    /// # Panics
+    /// It may if `from` is above `to`.
+    pub(super) fn range<'a>(&'a self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a> {
+        let below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() < key);
+        let at_or_below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() <= key);
+        let start = match from {
+            Included(from) => below(from),
+            Excluded(from) => at_or_below(from),
+            Unbounded => 0,
+        };
+        let end = match to {
+            Included(to) => at_or_below(to),
+            Excluded(to) => below(to),
+            Unbounded => self.appended.len(),
+        };
+        let lend: fn(&'a Write) -> Lent<'a> = |(key, value)| (key, value);
+        self.tree.range::<[u8], _>((from, to)).chain(self.appended[start..end].iter().map(lend))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.tree.len() + self.appended.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// All of them, ascending.
+    pub(super) fn into_all(self) -> impl Iterator<Item = Write> {
+        self.tree.into_iter().chain(self.appended)
+    }
+}
