@@ -1,22 +1,22 @@
 //! How many leases one command ends when many have run out. Pure: `now_ms` is handed in.
 //!
-//! A write waits for such commands in front of it. So they are as few and as small as keeps up [`A_MS`]: one at a time; behind that
-//! pace two, of which one is synced while the other is applied; and where a commit takes longer still they are larger, and a write,
-//! which takes longer there too, feels them as little (decisions 038 and 042).
+//! A write waits for such commands in front of it. So they are as few and as small as keeps up [`A_MS`]: one at a time. Where a commit
+//! takes longer they are larger, and a write, which takes longer there too, feels them as little. Far behind that pace there are two, of
+//! which one is synced while the other is applied (decisions 038, 042 and 043).
 
 use super::expiry::FEW_HANDED_OUT;
 
-/// Leases that end in a millisecond, at least: 100,000 in 2.7 seconds.
-const A_MS: u64 = 37;
+/// Leases that end in a millisecond, at least: 100,000 in less than 2.9 seconds.
+const A_MS: u64 = 35;
 /// A command grows by the square of what is behind that, counted in so many leases. One slow sync changes it little, and a slow disk
-/// has the largest after a quarter of a second.
-const BEHIND: u64 = 400;
+/// has the largest after an eighth of a second.
+const BEHIND: u64 = 200;
 /// Some five milliseconds of applying.
 const MOST: usize = 512;
 
-/// So many leases behind the pace, a second command sets out. With two the thread that applies hardly sleeps, and who is woken on its
-/// core may have to wait; but with one, commands grow fast once applying takes most of the time that the pace allows.
-const BEHIND_FOR_TWO: u64 = 256;
+/// So many leases behind the pace, a second command sets out. A write then waits for both, so one grows first;
+/// but with one, commands grow fast once applying takes most of the time that the pace allows.
+const BEHIND_FOR_TWO: u64 = 1_600;
 
 /// None: no lease waits for its turn.
 #[derive(Debug, Default)]
@@ -81,8 +81,8 @@ mod tests {
         let mut backlog = Backlog::default();
         for (minute, (command_us, within_ms, at_most)) in (1..).zip([
             (300, 1_000, 32),
-            (1_000, 2_800, 41),
-            (10_000, 2_950, 393),
+            (1_000, 2_900, 36),
+            (10_000, 3_000, 356),
             (100_000, 20_000, MOST),
             (300, 1_000, 32),
         ]) {
@@ -95,6 +95,6 @@ mod tests {
     fn one_slow_sync_changes_little() {
         let mut backlog = Backlog::default();
         backlog.took(FEW_HANDED_OUT, true, 0);
-        assert_eq!([1, 30, 250].map(|now_ms| backlog.piece(now_ms)), [32, 36, MOST]);
+        assert_eq!([1, 30, 250].map(|now_ms| backlog.piece(now_ms)), [32, 57, MOST]);
     }
 }

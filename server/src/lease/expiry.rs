@@ -252,9 +252,12 @@ impl Expiry {
             && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
         {
-            let lease = deadlines.leases[&id];
+            let lease = deadlines.leases.get_mut(&id).expect("what is due is a lease");
             assert!(lease.deadline <= due, "a lease is looked at before its deadline");
-            deadlines.set(id, Lease { due: now_ms + RETRY_MS, handed_out: true, ..lease });
+            let waited_in = if lease.handed_out { &mut deadlines.again } else { &mut deadlines.due };
+            waited_in.pop_first();
+            (lease.due, lease.handed_out) = (now_ms + RETRY_MS, true);
+            deadlines.again.insert((lease.due, id));
             taken.push((id, lease.granted));
         }
         taken
