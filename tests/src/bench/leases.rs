@@ -29,10 +29,22 @@ pub struct Plan {
     pub leases: i64,
     /// Seconds that each lives.
     pub ttl: i64,
+    /// Whether the keys lie in another order than their leases, so that those which end together are no neighbours.
+    pub scattered: bool,
     /// Puts a second.
     pub rate: u64,
     pub rounds: u32,
     pub etcd_rounds: u32,
+}
+
+impl Plan {
+    /// The one key of a lease.
+    fn key(&self, id: i64) -> String {
+        format!(
+            "leased/{:08x}",
+            if self.scattered { id.reverse_bits().cast_unsigned() >> 32 } else { id.cast_unsigned() }
+        )
+    }
 }
 
 /// Requests under way while granting.
@@ -63,7 +75,7 @@ pub async fn run(plan: &Plan) -> Result<Value> {
         }
     }
     Ok(
-        json!({ "machine": machine(), "commit": commit(), "leases": plan.leases, "rate": plan.rate, "servers": servers }),
+        json!({ "machine": machine(), "commit": commit(), "leases": plan.leases, "rate": plan.rate, "scattered": plan.scattered, "servers": servers }),
     )
 }
 
@@ -72,13 +84,14 @@ pub async fn run(plan: &Plan) -> Result<Value> {
 pub fn markdown(result: &Value) -> String {
     let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());
     let mut out = format!(
-        "# Leases that run out at once\n\nOne member, commit {commit}, {machine}. {} leases with a key each have the same deadline. \
+        "# Leases that run out at once\n\nOne member, commit {commit}, {machine}. {} leases with a key each have the same deadline; the keys are {}. \
          {} puts a second arrive (open loop): for {} s while all is quiet, and from when the first lease is gone until the last one \
          is. Before: the {} s in front of that, in which Conclave flushes its memtables. Stolen: what a hypervisor took of the cores, \
          quiet and meanwhile. Medians of the rounds.\n\n\
          | server | all gone, s | each | quiet p99, ms | p99 before, ms | p99 meanwhile, ms | ratio | each | stolen, % | puts that failed |\n\
          |---|--:|---|--:|--:|--:|--:|---|---|--:|\n",
         result["leases"],
+        if result["scattered"] == true { "scattered" } else { "in the order of their leases" },
         result["rate"],
         QUIET.as_secs(),
         BEFORE.as_secs(),
@@ -133,11 +146,11 @@ async fn measure(client: &Client, kind: Kind, plan: &Plan, granting: Duration) -
     let quiet_stolen = ticks.stolen_since()?;
     let first = seen(async || {
         let asked = Instant::now();
-        Ok((!is_there(client, 1).await?).then_some(asked))
+        Ok((!is_there(client, plan, 1).await?).then_some(asked))
     })
     .await?;
     let ticks = Ticks::now()?;
-    let last = seen(async || all_gone(client, plan.leases).await).await?;
+    let last = seen(async || all_gone(client, plan).await).await?;
     let (stolen, puts) = (ticks.stolen_since()?, puts.stop().await?);
     ensure!(first - BEFORE >= calm + QUIET, "leases ran out too soon for a quiet stretch: give a longer --ttl");
     let [quiet, before, during] =
@@ -163,7 +176,7 @@ async fn grant(client: &Client, plan: &Plan) -> Result<()> {
                     return Ok::<_, anyhow::Error>(());
                 }
                 client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: plan.ttl }).await?;
-                let (key, value) = (format!("leased/{id:08}").into(), "held".into());
+                let (key, value) = (plan.key(id).into(), "held".into());
                 client.kv.put(pb::PutRequest { key, value, lease: id, ..Default::default() }).await?;
             }
         });
@@ -175,9 +188,9 @@ async fn grant(client: &Client, plan: &Plan) -> Result<()> {
 }
 
 /// Whether the lease is there.
-async fn is_there(client: &Client, id: i64) -> Result<bool> {
+async fn is_there(client: &Client, plan: &Plan, id: i64) -> Result<bool> {
     // The member is alone; and etcd would answer a linearizable read when it has applied all that waits.
-    let request = pb::RangeRequest { key: format!("leased/{id:08}").into(), serializable: true, ..Default::default() };
+    let request = pb::RangeRequest { key: plan.key(id).into(), serializable: true, ..Default::default() };
     Ok(client.kv.clone().range(request).await?.into_inner().count > 0)
 }
 
@@ -189,8 +202,8 @@ async fn left(client: &Client) -> Result<i64> {
 
 /// Since when all are gone, if they are. They run out at the same moment and go in the order of their ids, so it is enough to look for
 /// one: to count those that are left is work for the server that would be measured with the rest.
-async fn all_gone(client: &Client, last: i64) -> Result<Option<Instant>> {
-    if is_there(client, last).await? {
+async fn all_gone(client: &Client, plan: &Plan) -> Result<Option<Instant>> {
+    if is_there(client, plan, plan.leases).await? {
         return Ok(None);
     }
     // The count only confirms it, and steps over all that was deleted: puts that wait for that do not wait for leases.

@@ -20,6 +20,9 @@ struct Args {
     /// Seconds that each lives; more than granting them takes twice, or some are noted as half gone.
     #[arg(long, default_value_t = 60)]
     ttl: i64,
+    /// Keys in another order than their leases, as those with random names are; that makes a page of its own.
+    #[arg(long)]
+    scattered: bool,
     /// Puts a second.
     #[arg(long, default_value_t = 500)]
     rate: u64,
@@ -35,11 +38,12 @@ struct Args {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let Args { leases, ttl, rate, rounds, etcd_rounds, out } = Args::parse();
+    let Args { leases, ttl, scattered, rate, rounds, etcd_rounds, out } = Args::parse();
     bench::must_be_measurable()?;
-    let result = run(&Plan { leases, ttl, rate, rounds, etcd_rounds }).await?;
+    let result = run(&Plan { leases, ttl, scattered, rate, rounds, etcd_rounds }).await?;
     println!("{}", markdown(&result));
-    out.iter().try_for_each(|folder| bench::write(&result, &markdown(&result), folder, "leases"))?;
+    let page = if scattered { "leases-scattered" } else { "leases" };
+    out.iter().try_for_each(|folder| bench::write(&result, &markdown(&result), folder, page))?;
     let ours = &result["servers"][0];
     ensure!(MOST.iter().all(|(field, most)| ours[field].as_f64().is_some_and(|is| is <= *most)), "above {MOST:?}");
     Ok(())
