@@ -38,6 +38,7 @@ mod batch;
 mod cursor;
 mod writes;
 
+mod firsts;
 mod history;
 mod manifest;
 mod memory;
@@ -262,14 +263,13 @@ impl Engine {
     /// # Panics
     /// If the replacement is not this engine's.
     pub fn replace(&self, by: Replacement) {
-        self.recent.clear();
-        match (&self.store, by.0) {
+        self.recent.replace(|| match (&self.store, by.0) {
             (Store::Rocks(stores), Entries::Rocks(tables)) => {
                 stores.replace(tables).unwrap_or_else(|error| error.stop());
             }
             (Store::Memory(memory), Entries::Memory(entries)) => memory.replace(entries),
             _ => panic!("a replacement is of another engine"),
-        }
+        });
     }
 
     /// Makes all that was written durable, in all families together. Blocks.
@@ -383,8 +383,13 @@ impl View {
         (!gave_up.load(Ordering::Relaxed)).then_some(found)
     }
 
-    /// The first entry at or above `at`, by a cursor that is kept for the next time.
+    /// The first entry at or above `at`.
     fn first_from<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
+        self.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
+    }
+
+    /// The same from the store, by a cursor that is kept for the next time.
+    fn seek<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
         match &*self.seen {
             Seen::Rocks(view) => {
                 let finder = finders[family as usize].get_or_insert_with(|| view.walk(family));

@@ -6,6 +6,8 @@
 //! Batches are numbered, and each value knows its batch. A batch is noted here *before* it is written and counted *after*, and a view
 //! reads the count before it is taken. So what is here is never older than what any view holds; and if the view has its batch, it is
 //! what the view holds.
+//!
+//! A part of the memory is for what the writer found by [`Batch::first_from`]. That is of the newest view only.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -15,15 +17,24 @@ use std::sync::{
 use bytes::Bytes;
 use quick_cache::{Weighter, unsync::Cache};
 
-use super::{Batch, Family};
+use super::{Batch, Family, firsts::Firsts};
 
 /// What an entry takes beside its bytes: two allocations, a slot and its links.
 const OVERHEAD: usize = 128;
+/// This part is for what the writer found: by default the pieces of the count index of two million keys. One family is asked so.
+const FIRSTS_PART: usize = 8;
 
 /// Values of `cur` by key. What is not here may be in the store.
 pub(super) struct Recent {
     values: Mutex<Values>,
+    found: Mutex<Found>,
     written: AtomicU64,
+}
+
+/// It holds for the store with exactly so many batches.
+struct Found {
+    families: [Firsts; Family::ALL.len()],
+    batches: u64,
 }
 
 type Values = Cache<Box<[u8]>, Noted, Weight>;
@@ -45,7 +56,16 @@ impl Weighter<Box<[u8]>, Noted> for Weight {
 impl Recent {
     /// Holds at most so many bytes.
     pub(super) fn new(bytes: usize) -> Self {
-        Self { values: Mutex::new(Cache::with_weighter(bytes / 512, bytes as u64, Weight)), written: AtomicU64::new(0) }
+        let (firsts, rest) = (bytes / FIRSTS_PART, bytes - bytes / FIRSTS_PART);
+        Self {
+            values: Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight)),
+            found: Mutex::new(Found { families: Family::ALL.map(|_| Firsts::new(firsts)), batches: 0 }),
+            written: AtomicU64::new(0),
+        }
+    }
+
+    fn found(&self) -> MutexGuard<'_, Found> {
+        self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn values(&self) -> MutexGuard<'_, Values> {
@@ -61,6 +81,22 @@ impl Recent {
     pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Bytes> {
         let values = self.values.try_lock().ok()?;
         values.get(key).filter(|noted| noted.batch <= batches).map(|noted| noted.value.clone())
+    }
+
+    /// The first entry at or above `at` in a view that has so many batches. `seek` asks that view, where it is not known.
+    pub(super) fn first_from(
+        &self,
+        family: Family,
+        at: &[u8],
+        batches: u64,
+        seek: impl FnOnce() -> Option<(Vec<u8>, Bytes)>,
+    ) -> Option<(Vec<u8>, Bytes)> {
+        let mut found = self.found();
+        if found.batches != batches {
+            return seek();
+        }
+        let firsts = &mut found.families[family as usize];
+        firsts.get(at).or_else(|| seek().inspect(|(key, value)| firsts.found(at.to_vec(), key.clone(), value.clone())))
     }
 
     /// Notes a batch, and has it written.
@@ -81,16 +117,29 @@ impl Recent {
             }
         }
         drop(values);
+        let mut found = self.found();
+        found.batches = number;
+        for (family, firsts) in Family::ALL.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
+            batch.written(family).for_each(|(key, value)| firsts.written(key, value));
+        }
+        drop(found);
         write(batch);
         self.written.store(number, SeqCst);
     }
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.values().weight() as usize
+        self.values().weight() as usize + self.found().families.iter().map(Firsts::bytes).sum::<usize>()
     }
 
-    pub(super) fn clear(&self) {
+    /// Another store takes the place of this one. That counts as a batch: views of before have not seen it.
+    pub(super) fn replace(&self, replace: impl FnOnce()) {
+        let (mut found, number) = (self.found(), self.written() + 1);
+        found.families.iter_mut().for_each(Firsts::clear);
+        found.batches = number;
+        drop(found);
         self.values().clear();
+        replace();
+        self.written.store(number, SeqCst);
     }
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod damage;
+mod firsts;
 mod haste;
 mod recent;
 mod reclaim;
