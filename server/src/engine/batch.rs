@@ -84,7 +84,7 @@ impl Batch {
     /// The first entry at or above `at`.
     #[must_use]
     pub fn first_from(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
-        let mut writes = self.families[family as usize].range(Included(at), Unbounded).peekable();
+        let mut writes = self.families[family as usize].range(at, Unbounded).peekable();
         let mut below = self.first_below(family, at);
         loop {
             match (writes.peek(), below) {
@@ -130,7 +130,7 @@ impl Batch {
 
     /// What was written in one family.
     pub(super) fn written(&self, family: Family) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
-        self.families[family as usize].range(Unbounded, Unbounded).map(|(key, value)| (key.as_slice(), value.as_ref()))
+        self.families[family as usize].range(&[], Unbounded).map(|(key, value)| (key.as_slice(), value.as_ref()))
     }
 
     /// What was written, by family and key; no value means deleted.
@@ -151,7 +151,7 @@ impl Read for Batch {
         if writes.is_empty() || to.is_some_and(|to| to <= from) {
             return base;
         }
-        let overlay = writes.range(Included(from), to.map_or(Unbounded, Excluded));
+        let overlay = writes.range(from, to.map_or(Unbounded, Excluded));
         Cursor::merged(base, overlay)
     }
 
@@ -162,7 +162,7 @@ impl Read for Batch {
         loop {
             let below = self.base.borrow_owner().last(family, &at, bound_is_open);
             let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
-            match (writes.range(Unbounded, upper).next_back(), below) {
+            match (writes.range(&[], upper).next_back(), below) {
                 (None, below) => return below,
                 (Some((key, _)), Some(below)) if *key < below.0 => return Some(below),
                 (Some((key, Some(value))), _) => return Some((key.clone(), value.clone())),

@@ -46,21 +46,16 @@ impl Writes {
 
     /// # Panics
     /// It may if `from` is above `to`.
-    pub(super) fn range<'a>(&'a self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a> {
+    pub(super) fn range<'a>(&'a self, from: &[u8], to: Bound<&[u8]>) -> Range<'a> {
         let below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() < key);
         let at_or_below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() <= key);
-        let start = match from {
-            Included(from) => below(from),
-            Excluded(from) => at_or_below(from),
-            Unbounded => 0,
-        };
         let end = match to {
             Included(to) => at_or_below(to),
             Excluded(to) => below(to),
             Unbounded => self.appended.len(),
         };
         let lend: fn(&'a Write) -> Lent<'a> = |(key, value)| (key, value);
-        self.tree.range::<[u8], _>((from, to)).chain(self.appended[start..end].iter().map(lend))
+        self.tree.range::<[u8], _>((Included(from), to)).chain(self.appended[below(from)..end].iter().map(lend))
     }
 
     pub(super) fn len(&self) -> usize {
