@@ -10,7 +10,7 @@ use std::{
 };
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options, WriteBufferManager,
+    BlockBasedOptions, Cache, DBCompressionType, DataBlockIndexType, LogLevel, Options, WriteBufferManager,
     compaction_filter::{CompactionFilter, Decision},
     compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory},
 };
@@ -66,13 +66,15 @@ pub(super) fn store(options: &EngineOptions, cache: &Cache) -> Options {
 }
 
 pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
-    let mut settings = Options::default();
-    if matches!(family, Family::Cur | Family::Leases) {
+    // The crate has no calls for these.
+    let named = match family {
         // Of keys that are read together, as those of leases that end, each is looked for from where the one before it was found.
-        // The crate has no call for it.
-        let together = settings.get_options_from_string("memtable_batch_lookup_optimization=true");
-        settings = together.expect("RocksDB knows the option");
-    }
+        Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
+        // Few keys, overwritten all the time: a version goes in beside the last one without a search (decision 044).
+        Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
+        _ => "",
+    };
+    let mut settings = Options::default().get_options_from_string(named).expect("RocksDB knows the options");
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_level_compaction_dynamic_level_bytes(true);
     settings.set_write_buffer_size(memtable_bytes(family, options));
@@ -90,6 +92,9 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         settings.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         // And every delete: a file with 512 deletes in a row of 1,024 entries, or half of it deletes, is compacted soon.
         settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
+        // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (decision 044).
+        settings.set_memtable_whole_key_filtering(true);
+        settings.set_memtable_prefix_bloom_ratio(0.03);
     }
     if family == Family::Log {
         // Files go whole when history is dropped; smaller ones follow the floor more closely.
@@ -131,6 +136,11 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
         Family::Log => 32 << 10,
         _ => 4 << 10,
     });
+    if family == Family::Cur {
+        // A block has hundreds of small keys, and each step of a search among them waits for memory (decision 044).
+        table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
+        table.set_block_restart_interval(8);
+    }
     // Where single keys are asked for that may not be there: 10 bits a key let one in a hundred through.
     if matches!(family, Family::Cur | Family::Gone | Family::Requests) {
         table.set_bloom_filter(10.0, false);
