@@ -1,6 +1,9 @@
 //! When each lease runs out, on the leader's monotonic clock. Pure: `now_ms` is handed in.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Grant, Standing, backlog::Backlog};
 use crate::{
@@ -252,12 +255,9 @@ impl Expiry {
             && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
         {
-            let lease = deadlines.leases.get_mut(&id).expect("what is due is a lease");
+            let lease = deadlines.leases[&id];
             assert!(lease.deadline <= due, "a lease is looked at before its deadline");
-            let waited_in = if lease.handed_out { &mut deadlines.again } else { &mut deadlines.due };
-            waited_in.pop_first();
-            (lease.due, lease.handed_out) = (now_ms + RETRY_MS, true);
-            deadlines.again.insert((lease.due, id));
+            deadlines.set(id, Lease { due: now_ms + RETRY_MS, handed_out: true, ..lease });
             taken.push((id, lease.granted));
         }
         taken
@@ -271,6 +271,13 @@ impl Expiry {
             deadlines.backlog.took(taken.len(), more_wait, now_ms);
         }
         taken
+    }
+
+    /// To apply the end of some took so long.
+    pub fn ending_took(&mut self, time: Duration) {
+        if let Some(deadlines) = &mut self.0 {
+            deadlines.backlog.applied(time);
+        }
     }
 
     /// Whether a lease waits to be handed out.

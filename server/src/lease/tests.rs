@@ -168,11 +168,11 @@ fn few_are_on_their_way() {
 }
 
 #[test]
-fn far_behind_the_pace_two_commands_are_on_their_way_and_never_three() {
+fn behind_the_pace_two_commands_are_on_their_way_and_never_three() {
     let mut expiry = Expiry::new();
     expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
-    let pieces = [5_000, 5_040, 5_050, 5_051, 6_000].map(|now_ms| expiry.take_piece(now_ms));
-    assert_eq!(pieces.each_ref().map(Vec::len), [32, 0, 96, 0, 0]);
+    let pieces = [5_000, 5_003, 5_004, 5_005, 6_000].map(|now_ms| expiry.take_piece(now_ms));
+    assert_eq!(pieces.each_ref().map(Vec::len), [32, 0, 32, 0, 0]);
     pieces[0].iter().for_each(|(id, _)| expiry.revoked(*id));
     assert_eq!([6_000, 6_001].map(|now_ms| expiry.take_piece(now_ms).len()), [512, 0]);
 }

@@ -45,7 +45,9 @@ use crate::{
 /// does not wait long for its answer.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// Leases of a command that is one of many in a row, and not far behind their pace (`lease::backlog`).
+/// Leases of a command that is one of many in a row, and not far behind their pace (`lease::backlog`). Such commands keep a core
+/// busy, and who was woken there, as by the answers in front of one, would wait for all of it; so the core is offered before it and
+/// halfway through. Where the cores are taken an offer is dear; then commands grow, and none is made.
 const ENDED_AT_LEISURE: RangeInclusive<usize> = lease::FEW_HANDED_OUT..=4 * lease::FEW_HANDED_OUT;
 /// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
 /// ten seconds otherwise.
@@ -159,9 +161,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         let entries = std::mem::take(&mut batch.entries);
         batch.bytes = 0;
-        let count = entries.len();
+        let (count, ended) = (entries.len(), leases_ended(&entries[0]));
         self.state.set_watched(self.shared.inbox.is_watched());
-        let offer_core: fn() = if can_wait(&entries[0]) { thread::yield_now } else { || {} };
+        let offer_core: fn() = if ENDED_AT_LEISURE.contains(&ended) { thread::yield_now } else { || {} };
         offer_core();
         let began = Instant::now();
         let applied = match self.state.apply_with(entries, offer_core) {
@@ -180,6 +182,10 @@ impl<Io: LogIo> ApplyThread<Io> {
         applied.iter().for_each(|one| digests.add(one.index, one.digest));
         drop(digests);
         self.tell(applied);
+        if ended > 0 {
+            // Each entry behind it is taken to cost as much as a lease.
+            self.shared.keeper.ending_took(began.elapsed().mul_f64(ended as f64 / (ended + count - 1) as f64));
+        }
     }
 
     /// In the order of a batch: the view first, then who watches, then who waits. Proposals of this member that are in
@@ -305,12 +311,12 @@ fn is_chore(committed: &Committed) -> bool {
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
 }
 
-/// Whether the core is offered before it and halfway through. Commands that end many leases keep a core busy, and who was woken there,
-/// as by the answers in front of it, would wait for all of one. Where the cores are taken an offer is dear; then commands grow, and
-/// none is made.
-fn can_wait(committed: &Committed) -> bool {
-    let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
-    matches!(kind, Some(entry::command::Kind::LeaseExpire(ends)) if ENDED_AT_LEISURE.contains(&ends.leases.len()))
+/// How many leases that ran out it ends.
+fn leases_ended(committed: &Committed) -> usize {
+    match committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref()) {
+        Some(entry::command::Kind::LeaseExpire(ends)) => ends.leases.len(),
+        _ => 0,
+    }
 }
 
 /// What is committed must be understood, or this member's state would differ from the others'.

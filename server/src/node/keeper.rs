@@ -4,9 +4,12 @@
 //! index, so a lease is known before its grant is answered, and none is forgotten between the table that a new leader
 //! reads and the first grant of its term. Expiry is proposed in the leader's own term and counts in no other.
 
-use std::sync::{
-    Mutex, MutexGuard,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
@@ -131,6 +134,11 @@ impl Keeper {
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
         (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))
+    }
+
+    /// See [`Expiry::ending_took`].
+    pub fn ending_took(&self, time: Duration) {
+        self.lock().expiry.ending_took(time);
     }
 
     /// Whether leases waited for their turn at the last look. Takes no lock.
