@@ -72,7 +72,7 @@ changes: ## A leader that is moved, a newcomer with 1 GiB to copy, a backup, sna
 	@scripts/measure.sh changes --mixed --only newcomer,backup --out docs/benchmarks; mixed=$$?; scripts/measure.sh changes && exit $$mixed
 
 leases: ## 100,000 leases that run out at once: how soon they are gone, and what clients feel of it
-	@scripts/measure.sh leases
+	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered --etcd-rounds 0 --out docs/benchmarks && exit $$ordered
 
 availability: ## Members killed, moved, cut off, with a slow disk, under storms: what clients feel of each, beside what they may feel
 	@scripts/measure.sh availability
