@@ -5,7 +5,7 @@
 //! which one is synced while the other is applied (decisions 038, 042 and 043).
 //!
 //! All that only hides commits. Where applying itself cannot keep the pace, as on a slow processor or with many keys on each lease, larger
-//! commands would end nothing sooner and hold writes up for longer. So nothing is owed for the time that applying takes (decision 044).
+//! commands would end nothing sooner and hold writes up for longer. So they do not grow for what is lost by applying (decision 044).
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const A_MS: u64 = 35;
 /// A command grows by the square of what is behind that, counted in so many leases. One slow sync changes it little, and a slow disk
 /// has the largest after an eighth of a second.
 const BEHIND: u64 = 200;
-/// Who applies for this part of the time keeps the pace, however few leases that ends.
+/// Who applies for this part of the time could end no more leases by larger commands.
 const BUSY_PERCENT: u64 = 95;
 /// What the pace asks of a command whose commit takes fifteen milliseconds.
 const MOST: usize = 512;
@@ -37,23 +37,15 @@ struct Waiting {
     taken: u64,
     /// Of them in the last command.
     last: usize,
-    /// To apply their ends took so long.
-    applying: Duration,
-}
-
-impl Waiting {
-    /// As how many leases it counts, what was done since.
-    fn done(self) -> u64 {
-        let applying_ms = u64::try_from(self.applying.as_millis()).unwrap_or(u64::MAX);
-        self.taken.max(applying_ms.saturating_mul(100 * A_MS) / BUSY_PERCENT)
-    }
+    /// So many more were due while commands were applied that took longer than the pace allows.
+    excused: u64,
 }
 
 impl Backlog {
     /// Leases by which the pace is missed.
     fn owed(&self, now_ms: u64) -> u64 {
         let due = |waiting: Waiting| now_ms.saturating_sub(waiting.since_ms).saturating_mul(A_MS);
-        self.0.map_or(0, |waiting| due(waiting).saturating_sub(waiting.done()))
+        self.0.map_or(0, |waiting| due(waiting).saturating_sub(waiting.taken))
     }
 
     /// Whether another command may set out while so many leases are on their way.
@@ -64,7 +56,8 @@ impl Backlog {
 
     /// Leases of the next command, at most.
     pub(super) fn piece(&self, now_ms: u64) -> usize {
-        let more = usize::try_from((self.owed(now_ms) / BEHIND).saturating_pow(2)).unwrap_or(MOST);
+        let behind = self.owed(now_ms).saturating_sub(self.0.map_or(0, |waiting| waiting.excused));
+        let more = usize::try_from((behind / BEHIND).saturating_pow(2)).unwrap_or(MOST);
         FEW_HANDED_OUT.saturating_add(more).min(MOST)
     }
 
@@ -75,10 +68,12 @@ impl Backlog {
         self.0 = more_wait.then_some(Waiting { taken: before.taken + leases as u64, last, ..before });
     }
 
-    /// To apply a command took so long.
-    pub(super) fn applied(&mut self, time: Duration) {
+    /// To apply a command of so many leases took so long.
+    pub(super) fn applied(&mut self, leases: usize, time: Duration) {
         if let Some(waiting) = &mut self.0 {
-            waiting.applying += time;
+            let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+            let due = us.saturating_mul(100 * A_MS) / (1_000 * BUSY_PERCENT);
+            waiting.excused = waiting.excused.saturating_add(due.saturating_sub(leases as u64));
         }
     }
 }
@@ -95,7 +90,7 @@ mod tests {
             let piece = backlog.piece(now_ms).min(left);
             (left, us, largest) = (left - piece, us + command_us, largest.max(piece));
             backlog.took(piece, left > 0, now_ms);
-            backlog.applied(Duration::from_micros(5) * piece as u32);
+            backlog.applied(piece, Duration::from_micros(5) * piece as u32);
         }
         (us / 1_000, largest)
     }
@@ -118,16 +113,18 @@ mod tests {
 
     #[test]
     fn commands_do_not_grow_where_applying_is_the_limit() {
-        // Leases with a hundred keys each, behind commits of a millisecond: the pace is missed seventy times over.
+        // Cheap ones at the pace come first. Then a processor that is too slow, and leases with a hundred keys each.
         let (mut backlog, mut us) = (Backlog::default(), 0);
-        for _ in 0..1_000 {
-            let piece = backlog.piece(us / 1_000);
-            assert_eq!(piece, FEW_HANDED_OUT, "after {us} µs");
-            backlog.took(piece, true, us / 1_000);
-            backlog.applied(Duration::from_millis(2) * piece as u32);
-            us += 1_000 + 2_000 * piece as u64;
+        for (lease_us, idle_us) in [(10, 590), (35, 40), (2_000, 1_000)] {
+            for _ in 0..1_000 {
+                let piece = backlog.piece(us / 1_000);
+                assert_eq!(piece, FEW_HANDED_OUT, "after {us} µs, at {lease_us} for each lease");
+                backlog.took(piece, true, us / 1_000);
+                backlog.applied(piece, Duration::from_micros(lease_us) * piece as u32);
+                us += idle_us + lease_us * piece as u64;
+            }
         }
-        assert!(!backlog.has_room(FEW_HANDED_OUT, us / 1_000));
+        assert!(backlog.has_room(FEW_HANDED_OUT, us / 1_000), "a second command hides the commit");
     }
 
     #[test]

@@ -273,10 +273,10 @@ impl Expiry {
         taken
     }
 
-    /// To apply the end of some took so long.
-    pub fn ending_took(&mut self, time: Duration) {
+    /// To apply the end of so many took so long.
+    pub fn ending_took(&mut self, leases: usize, time: Duration) {
         if let Some(deadlines) = &mut self.0 {
-            deadlines.backlog.applied(time);
+            deadlines.backlog.applied(leases, time);
         }
     }
 

@@ -184,7 +184,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.tell(applied);
         if ended > 0 {
             // Each entry behind it is taken to cost as much as a lease.
-            self.shared.keeper.ending_took(began.elapsed().mul_f64(ended as f64 / (ended + count - 1) as f64));
+            self.shared.keeper.ending_took(ended, began.elapsed().mul_f64(ended as f64 / (ended + count - 1) as f64));
         }
     }
 

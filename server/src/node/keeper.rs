@@ -137,8 +137,8 @@ impl Keeper {
     }
 
     /// See [`Expiry::ending_took`].
-    pub fn ending_took(&self, time: Duration) {
-        self.lock().expiry.ending_took(time);
+    pub fn ending_took(&self, leases: usize, time: Duration) {
+        self.lock().expiry.ending_took(leases, time);
     }
 
     /// Whether leases waited for their turn at the last look. Takes no lock.
