@@ -6,7 +6,7 @@ scripts/setup.sh lint
 . scripts/env.sh
 cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
-cargo test --quiet --locked --workspace --test house
+cargo test --quiet --locked --workspace --test tidy
 unformatted=$("$(dirname "$(scripts/setup.sh oracle)")/gofmt" -l tests docs)
 [ -z "$unformatted" ] || { echo "lint: gofmt $unformatted" >&2; exit 1; }
 rustfmt --edition 2024 --check tests/foreign/rust/src/main.rs

@@ -25,4 +25,4 @@ idle=()
 for package in conclave-{server,operator} k8s-openapi kube-{core,client,runtime} prost-reflect; do
   idle+=(--config "profile.release.package.$package.opt-level=0")
 done
-cargo run --release --locked "${idle[@]}" -p conclave-tests --bin "$program" -- "$@"
+cargo run --release --locked "${idle[@]}" -p conclave-tests -p conclave-test-tools --bin "$program" -- "$@"

@@ -4,4 +4,4 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 scripts/build.sh >/dev/null
-cargo run --release --locked -p conclave-tests --bin scale -- "$@"
+cargo run --release --locked -p conclave-test-tools --bin scale -- "$@"

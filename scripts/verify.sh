@@ -64,7 +64,7 @@ prove_mutants() {
 # Another sample of the places where the binary can be killed.
 prove_crash_points() {
   CONCLAVE_CRASH_POINTS=${CONCLAVE_CRASH_POINTS:-40} \
-    cargo test --locked --workspace --test crash_points --test crash_points_cluster --test restore -- --nocapture
+    cargo test --locked --workspace --test faults -- --nocapture crash_points restore::
 }
 
 # 100,000 operations, a script that was not seen before; its seed is printed again with a difference.

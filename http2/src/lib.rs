@@ -13,7 +13,7 @@
 //! - A call that is reset, or whose connection ends, is dropped at once; its body tells whoever else reads it
 //!   (`tests/peers/endings.rs`).
 //! - What a client can make a connection hold is bounded by [`Limits`]: unread bodies by the windows, one chunk of each response,
-//!   one block of headers. A client that takes no answers is not read from (`fuzzing.rs`; `tests/tests/attacks.rs` of the workspace).
+//!   one block of headers. A client that takes no answers is not read from (`fuzzing.rs`; `tests/tests/single/attacks.rs` of the workspace).
 //! - A turn is bounded, so no connection keeps its thread from the others. An idle connection holds no buffer worth the name.
 //!
 //! # Not here

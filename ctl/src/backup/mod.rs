@@ -7,7 +7,7 @@
 //! - *A backup is there once its manifest is*, and the manifest is written last, with a condition that nothing has its
 //!   name. Before that every byte was judged by the archive's own checksums on its way, so a stream that broke, was cut or
 //!   was altered becomes no backup, nor even an object (`tests::a_stream_that_broke_leaves_nothing`, and
-//!   `tests/tests/backup.rs` with stores that are killed in the middle).
+//!   `tests/tests/cluster/backup.rs` with stores that are killed in the middle).
 //! - *Nothing is overwritten.* Names hold 64 random bits, and the store is asked to refuse one that exists wherever it is
 //!   able to (`tests::a_name_that_exists_is_refused`). Multipart uploads know no such condition on GCS.
 //! - *Only what is good counts as kept*, and of each cluster the newest good one stays, whatever the rules say

@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //!
-//! - This is the only room that names RocksDB (`tests/tests/house.rs`).
+//! - This is the only room that names RocksDB (`tests/tests/tidy.rs`).
 //! - [`Key`] is the disk format: no key is made or read in another place (golden vectors in `tests.rs`).
 //! - After a crash the store is a prefix of its batches, never less than the last flush (`tests.rs`, both engines).
 //! - Nothing at or above the floor is dropped (`tests.rs` and `tests/reclaim.rs`, both engines).

@@ -525,5 +525,5 @@ put: 50 clients over 5 connections, as fast as they are answered, for 3.0 s
 
 Each line was run by etcdctl and by conclavectl against servers with the same history, first etcd 3.7.1, then Conclave; *same* means the
 same standard output, the same `Error:` lines and the same exit code, apart from ids, addresses, times and sizes. This file is written by
-`cargo run -p conclave-tests --bin conclavectl-table`, and a test holds it against what the two print today.
+`cargo run -p conclave-test-tools --bin conclavectl-table`, and a test holds it against what the two print today.
 ";

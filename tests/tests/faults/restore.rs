@@ -361,8 +361,7 @@ fn points(total: usize) -> Result<Vec<usize>> {
         Some(number) => number.parse()?,
         None => SAMPLE,
     };
-    let day = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs() / 86_400;
-    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(day), |seed| seed.parse())?;
+    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(1), |seed| seed.parse())?;
     println!("{sample} crash points of {total}, seed {seed}");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     Ok((0..sample).map(|s| rng.random_range(s * total / sample + 1..=(s + 1) * total / sample)).collect())

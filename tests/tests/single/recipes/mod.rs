@@ -115,13 +115,13 @@ macro_rules! recipes {
         mod on_conclave {
             $(#[tokio::test]
             async fn $name() {
-                crate::$module::$name(crate::Store::begin(crate::Kind::Conclave).await).await;
+                crate::recipes::$module::$name(crate::recipes::Store::begin(crate::recipes::Kind::Conclave).await).await;
             })*
         }
         mod on_etcd {
             $(#[tokio::test]
             async fn $name() {
-                crate::$module::$name(crate::Store::begin(crate::Kind::Etcd).await).await;
+                crate::recipes::$module::$name(crate::recipes::Store::begin(crate::recipes::Kind::Etcd).await).await;
             })*
         }
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use conclave_client::{Counter, Keys, Options};
 use tokio::{sync::watch, task::JoinSet};
 
-use crate::{Store, soon};
+use super::{Store, soon};
 
 const CALLERS: i64 = 8;
 const CALLS: i64 = 25;

@@ -10,7 +10,7 @@ use conclave_client::{
 };
 use futures::{FutureExt, future::join_all};
 
-use crate::{Store, drive, soon, steps::Steps};
+use super::{Store, drive, soon, steps::Steps};
 
 const PATIENT: QueueOptions =
     QueueOptions { max_jobs: 200, max_attempts: 3, visibility_ms: 600_000, remember_ms: 600_000 };

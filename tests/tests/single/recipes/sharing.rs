@@ -12,7 +12,7 @@ use conclave_client::{
 use futures::{FutureExt, future::join_all};
 use serde_json::json;
 
-use crate::{Store, committing::Letter, drive, soon, steps::Steps};
+use super::{Store, committing::Letter, drive, soon, steps::Steps};
 
 pub(crate) async fn shards_move_when_their_owner_has_let_go(store: Store) {
     let assigner = Assigner::declare(&store.client, "a", 100).await.unwrap();

@@ -74,7 +74,7 @@ async fn ends(cluster: &mut Cluster, n: usize) -> Result<()> {
     ended.with_context(|| format!("it does not get to its end\n{}", cluster.logs()))?
 }
 
-/// A sample that is another one each day, printed with its seed; or the calls that `CONCLAVE_CRASH_AT` names, with commas
+/// A sample chosen by `CONCLAVE_SEED`; or the calls that `CONCLAVE_CRASH_AT` names, with commas
 /// between, as a failure printed them.
 #[tokio::test]
 async fn one_of_three_killed_at_a_call_that_changes_a_file() -> Result<()> {
@@ -92,8 +92,7 @@ async fn one_of_three_killed_at_a_call_that_changes_a_file() -> Result<()> {
         Some(number) => number.parse()?,
         None => SAMPLE,
     };
-    let day = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs() / 86_400;
-    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(day), |seed| seed.parse())?;
+    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(1), |seed| seed.parse())?;
     println!("{sample} crash points of {total}, seed {seed}");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     for s in 0..sample {

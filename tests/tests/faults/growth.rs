@@ -2,7 +2,7 @@
 //! in the middle of a change: the leader, the newcomer, the one that goes.
 //!
 //! A round is made from a seed, which is printed; the seed gives the same misfortunes again, not the same run.
-//! `CONCLAVE_SEED=17 cargo test -p conclave-tests --test growth -- --ignored --nocapture` begins with that one.
+//! `CONCLAVE_SEED=17 cargo test -p conclave-tests --test faults growth -- --ignored --nocapture` begins with that one.
 
 use std::{collections::BTreeMap, time::Duration};
 

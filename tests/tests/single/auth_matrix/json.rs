@@ -9,7 +9,7 @@ use conclave_server::api::Method;
 use conclave_tests::{json::post, process::root};
 use prost_reflect::{DescriptorPool, DynamicMessage};
 
-use crate::wire::{Answer, refusal_of_watch};
+use super::wire::{Answer, refusal_of_watch};
 
 pub(crate) struct Gateway {
     address: SocketAddr,

@@ -150,7 +150,7 @@ async fn crash_points(sample: Option<usize>, seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// A sample that is another one each day, printed with its seed.
+/// A sample chosen by `CONCLAVE_SEED`.
 #[tokio::test]
 async fn killed_at_a_call_that_changes_a_file() -> Result<()> {
     let asked = std::env::var("CONCLAVE_CRASH_POINTS").ok();
@@ -159,7 +159,6 @@ async fn killed_at_a_call_that_changes_a_file() -> Result<()> {
         Some(number) => Some(number.parse()?),
         None => Some(SAMPLE),
     };
-    let day = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs() / 86_400;
-    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(day), |seed| seed.parse())?;
+    let seed = std::env::var("CONCLAVE_SEED").map_or(Ok(1), |seed| seed.parse())?;
     crash_points(sample, seed).await
 }

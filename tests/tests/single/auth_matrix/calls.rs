@@ -20,7 +20,7 @@ use conclave_proto::{
 use conclave_server::api::Method;
 use prost::Message;
 
-use crate::model::{
+use super::model::{
     Access::{self, Read, Write},
     Asked,
 };

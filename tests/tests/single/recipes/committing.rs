@@ -18,7 +18,7 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{
+use super::{
     Store, soon,
     steps::{Fault, Stepping, Steps},
 };
@@ -41,7 +41,7 @@ struct Banks {
 
 impl Banks {
     async fn new(store: Store, three_phases: bool) -> Self {
-        let options = TwoPhaseOptions { three_phases, patience: crate::FOR_EVER };
+        let options = TwoPhaseOptions { three_phases, patience: super::FOR_EVER };
         let banks = Self { rescuer: store.lasting().await, store, folder: tempfile::tempdir().unwrap(), options };
         for bank in BANKS {
             banks.sql(bank).execute_batch("CREATE TABLE a (n CHECK (n >= 0)); INSERT INTO a VALUES (1000)").unwrap();
@@ -175,7 +175,7 @@ pub(crate) async fn what_is_blocked_says_so(store: Store) {
 #[tokio::test]
 async fn a_beginning_that_arrives_after_it_was_given_up_blocks_nothing() {
     let (banks, steps) =
-        (Banks::new(Store::begin(crate::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));
+        (Banks::new(Store::begin(super::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));
     let mut transfer = Box::pin(banks.transfer(&steps, &banks.rescuer, "late", 1));
     assert!(steps.run(&mut transfer).await.is_none());
     banks.store.link.delay_request();

@@ -3,7 +3,7 @@
 use conclave_client::{Error, Keys};
 use tokio::task::JoinSet;
 
-use crate::{Store, soon};
+use super::{Store, soon};
 
 pub(crate) async fn a_gate_lets_nobody_go_before_it_is_open(store: Store) {
     let gate = store.client.barrier(&*store.name);

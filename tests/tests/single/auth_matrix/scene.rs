@@ -8,7 +8,7 @@ use conclave_proto::etcdserverpb::{self as pb, AlarmType, request_op::Request};
 use conclave_server::api::Method;
 use prost::Message;
 
-use crate::calls::Call;
+use super::calls::Call;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Scene {

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use conclave_client::{Config, ConfigOptions, Error, Keys};
 use serde::{Deserialize, Serialize};
 
-use crate::{Store, soon};
+use super::{Store, soon};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Limits {

@@ -1,0 +1,16 @@
+//! Replication, membership, locks, backups and recovery on clusters of real processes.
+
+mod auth;
+mod backup;
+mod changing_permissions;
+mod data;
+mod discovery;
+mod leadership;
+mod locks;
+mod membership;
+mod operator;
+mod recovering;
+mod replacing;
+mod replication;
+mod sessions;
+mod tls_members;

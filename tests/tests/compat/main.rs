@@ -1,0 +1,11 @@
+//! Compatibility with etcd, its tools, third-party clients and earlier releases of Conclave.
+
+mod conclavectl;
+mod differential;
+mod drop_in;
+mod errors;
+mod etcdctl;
+mod gateway;
+mod maintenance;
+mod metrics;
+mod third_party_clients;

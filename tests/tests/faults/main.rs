@@ -1,0 +1,11 @@
+//! Crashes, power loss, full disks and corrupt files.
+
+mod archive_torture;
+mod corruption;
+mod crash_points;
+mod crash_points_cluster;
+mod disk_full;
+mod growth;
+mod log_torture;
+mod power_loss;
+mod restore;

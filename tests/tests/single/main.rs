@@ -1,0 +1,16 @@
+//! Request handling, limits, TLS and the client library, mostly against one member.
+
+mod attacks;
+mod auth_matrix;
+mod bad_input;
+mod certificates;
+mod client_failures;
+mod costs;
+mod examples;
+mod extensions;
+mod grpc;
+mod proxies;
+mod recipes;
+mod secrets;
+mod sockets;
+mod tls;
