@@ -1,7 +1,5 @@
 //! From what people ask for to the users and roles of a cluster, which is played by a map.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use conclave_operator::{
     access::{Change, Found, Wanted, changes},
     resource::{Access, Auth, ConclaveUser},

@@ -1,7 +1,5 @@
 //! What becomes of a backup that was asked for, when one is due, and the Pods that do the work.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use conclave_operator::{
     backup::{Act, Next, Times, next, surplus},
     manifest,

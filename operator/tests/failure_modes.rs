@@ -1,8 +1,6 @@
 //! How operators of such stores have lost data or stood still, one test each, under the numbers that `docs/operator.md` gives them.
 //! Each shows the planner a situation and says what it must answer.
 
-mod situations;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_operator::plan::{
@@ -10,7 +8,8 @@ use conclave_operator::plan::{
     Papers, Plan, Pod, PodState, Reason, Recovery, Retention, Rollout, Roster, Rotation, Serial, Stage, Stamp, Status,
     Step, Trust, min_available, plan, rotate,
 };
-use situations::{
+
+use crate::situations::{
     CLUSTER, LONG_AGO_S, NOW_S, act, begins, id, led_by, member, nothing, operation, pod, pod_of, reason, roster,
     settled, silence, stamp, step, voter, waits, with,
 };

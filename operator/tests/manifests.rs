@@ -1,7 +1,5 @@
 //! What is made in Kubernetes, against files that are read in a review; and what must be true of it whatever is asked for.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{fs, path::Path};
 
 use conclave_operator::{

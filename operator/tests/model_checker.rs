@@ -1,15 +1,14 @@
 //! Everything that can happen to small clusters, one after the other: no quorum is given away, no disk with data is deleted that
 //! nobody gave up, no second cluster begins, and when nothing goes wrong any more all becomes what was asked for.
 //!
-//! `cargo test -p conclave-operator --test model_checker -- --nocapture` says how many states were seen. A failure prints the
+//! `cargo test -p conclave-operator model_checker -- --nocapture` says how many states were seen. A failure prints the
 //! shortest way to it, with the operator's reasons.
-
-mod model;
 
 use std::time::Instant;
 
 use conclave_operator::plan::{Life, Recovery, Request, Retention, Serial, Wanted};
-use model::{
+
+use crate::model::{
     defects::Defect,
     search::{Scenario, explore},
     world::{Faults, NO_SUCH_IMAGE, NOT_IN_PLACE, wanted},

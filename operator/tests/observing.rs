@@ -1,9 +1,5 @@
 //! Objects as an API server shows them, and what the planner is told of them.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod situations;
-
 use std::collections::BTreeMap;
 
 use conclave_operator::{
@@ -19,7 +15,8 @@ use conclave_operator::{
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use situations::{NOW_S, settled};
+
+use crate::situations::{NOW_S, settled};
 
 const UID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const STAMP: Stamp = Stamp { uid: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff, version: 77 };

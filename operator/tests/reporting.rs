@@ -1,9 +1,5 @@
 //! What people read in the status, from what was seen and planned.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod situations;
-
 use conclave_operator::{
     certificates::Standing,
     plan::{Cluster, ClusterId, Life, Observed, Plan, PodState, Serial, Stage, plan},
@@ -16,7 +12,8 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use serde_json::json;
-use situations::{CLUSTER, pod_of, settled, silence, with};
+
+use crate::situations::{CLUSTER, pod_of, settled, silence, with};
 
 fn resource() -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(json!({ "version": "0.1.0" })).unwrap())

@@ -1,11 +1,10 @@
 //! What people want done once, beside a recovery: when it is refused, which steps it takes, and when it is done.
 
-mod situations;
-
 use conclave_operator::plan::{
     Answer, Guard, Kind, Life, Listed, Observed, Plan, PodState, Request, Rollout, Serial, Step, answer, plan,
 };
-use situations::{
+
+use crate::situations::{
     NOW_S, act, begins, id, member, operation, pod_of, roster, settled, silence, stamp, step, voter, waits, with,
 };
 

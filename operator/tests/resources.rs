@@ -1,7 +1,5 @@
 //! What the API server refuses, rule by rule; and that what an operator noted can be read by every later one.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{fs, path::Path};
 
 use conclave_operator::{
@@ -270,6 +268,6 @@ fn the_chart_has_the_definitions_of_today() {
     }
     assert!(
         std::fs::read_to_string(path).unwrap() == today.concat(),
-        "UPDATE_GOLDENFILES=1 cargo test -p conclave-operator --test resources"
+        "UPDATE_GOLDENFILES=1 cargo test -p conclave-operator resources"
     );
 }

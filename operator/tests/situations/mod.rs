@@ -1,7 +1,5 @@
 //! Clusters as the planner is shown them: one that is well, and what is changed about it.
 
-#![allow(dead_code, reason = "each test needs some of them")]
-
 use std::collections::BTreeMap;
 
 use conclave_operator::plan::{

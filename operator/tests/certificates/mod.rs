@@ -1,7 +1,5 @@
 //! Certificates before a real verifier: whole handshakes, with what stands in the Secrets.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod handshake;
 mod world;
 

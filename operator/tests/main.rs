@@ -1,0 +1,16 @@
+//! The operator's tests, in one binary so that the Kubernetes types are linked once.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod access;
+mod backups;
+mod certificates;
+mod failure_modes;
+mod manifests;
+mod model;
+mod model_checker;
+mod observing;
+mod reporting;
+mod requests;
+mod resources;
+mod situations;
