@@ -5,6 +5,7 @@
 mod access;
 mod backups;
 mod certificates;
+mod ended_pods;
 mod failure_modes;
 mod manifests;
 mod model;

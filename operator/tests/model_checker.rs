@@ -14,7 +14,8 @@ use crate::model::{
     world::{Faults, NO_SUCH_IMAGE, NOT_IN_PLACE, wanted},
 };
 
-const NO_FAULTS: Faults = Faults { old_views: 0, late_calls: 0, crashes: 0, delays: 0, wipes: 0, losses: 0 };
+const NO_FAULTS: Faults =
+    Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, delays: 0, wipes: 0, losses: 0 };
 
 /// What is asked for, one after the other, and what is special about it.
 fn stories() -> Vec<(&'static str, Scenario)> {
@@ -96,6 +97,24 @@ fn a_member_is_away_for_long() {
     all_hold(Faults { crashes: 1, delays: 1, ..NO_FAULTS });
 }
 
+#[test]
+fn a_pod_is_evicted_at_any_stage() {
+    all_hold(Faults { evictions: 1, ..NO_FAULTS });
+}
+
+/// Covers the seed, the only member, and all members of three.
+#[test]
+fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
+    for (replicas, settled, evictions, outage) in
+        [(1, false, 1, "Wait"), (1, true, 1, "QuorumLost"), (3, true, 3, "QuorumLost")]
+    {
+        let scenario = Scenario { wishes: vec![wanted(replicas)], settled, faults: Faults { evictions, ..NO_FAULTS } };
+        assert_eq!(explore(&scenario, None).err(), None);
+        let found = explore(&scenario, Some(Defect::EndedPodsIgnored)).err().expect("the checker finds the defect");
+        assert!(found.starts_with("it ends") && found.contains(outage) && found.contains("Evict"), "{found}");
+    }
+}
+
 /// Two rare things of different kinds, or two of one kind, with time that passes in between.
 #[test]
 #[ignore = "long: millions of states"]
@@ -103,6 +122,8 @@ fn rare_things_meet() {
     let pairs = [
         Faults { late_calls: 1, old_views: 1, ..NO_FAULTS },
         Faults { late_calls: 1, crashes: 1, delays: 1, ..NO_FAULTS },
+        Faults { evictions: 1, late_calls: 1, ..NO_FAULTS },
+        Faults { evictions: 1, old_views: 1, ..NO_FAULTS },
         Faults { late_calls: 2, ..NO_FAULTS },
         Faults { crashes: 2, delays: 1, ..NO_FAULTS },
     ];

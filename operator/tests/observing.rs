@@ -22,12 +22,12 @@ const UID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const STAMP: Stamp = Stamp { uid: 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff, version: 77 };
 const CREATED_S: u64 = 1_790_000_000;
 
-fn cluster(spec: &Value) -> ConclaveCluster {
+pub(crate) fn cluster(spec: &Value) -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(spec.clone()).unwrap())
 }
 
 /// As the API server completes it, with what `change` says on top.
-fn stored<T: Serialize + DeserializeOwned>(object: &T, change: &Value) -> T {
+pub(crate) fn stored<T: Serialize + DeserializeOwned>(object: &T, change: &Value) -> T {
     let mut stored = serde_json::to_value(object).unwrap();
     let meta =
         json!({ "metadata": { "uid": UID, "resourceVersion": "77", "creationTimestamp": "2026-09-21T14:13:20Z" } });
@@ -48,7 +48,7 @@ fn merge(into: &mut Value, from: &Value) {
 }
 
 /// The status of a Pod whose server is in this state, and was in that one before.
-fn container(phase: &str, state: &Value, last: &Value) -> Value {
+pub(crate) fn container(phase: &str, state: &Value, last: &Value) -> Value {
     let server = json!({ "name": "conclave", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": state, "lastState": last });
     json!({ "status": { "phase": phase, "containerStatuses": [server] } })
 }

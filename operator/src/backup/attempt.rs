@@ -7,7 +7,7 @@ use k8s_openapi::{
 use serde::Deserialize;
 
 use crate::{
-    manifest::{PRUNE, STORE, attempt_of, last_end},
+    manifest::{PRUNE, STORE, attempt_of, is_terminal, last_end},
     report::trouble,
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveCluster, seconds},
 };
@@ -56,7 +56,7 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
     }
     let old = BackupStatus { phase: BackupPhase::Running, ..old };
     let told = |message: String, act| Next { status: BackupStatus { message, ..old.clone() }, act };
-    let is_over = matches!(phase(pod), Some("Succeeded" | "Failed"));
+    let is_over = is_terminal(pod);
     let failed = |why: &str, at_s: u64| {
         if old.attempts >= ATTEMPTS {
             let status = given_up(&old, why);
@@ -135,10 +135,6 @@ fn stored(old: &BackupStatus, end: &ContainerStateTerminated) -> Result<BackupSt
         .map_err(|error| format!("what conclavectl said of the backup cannot be read ({error}): {text}"))?;
     let (revision, bytes, taken) = (Some(revision), Some(archive.bytes), Some(created));
     Ok(BackupStatus { name: Some(name), revision, bytes, taken, message: String::new(), ..old.clone() })
-}
-
-fn phase(pod: &Pod) -> Option<&str> {
-    pod.status.as_ref()?.phase.as_deref()
 }
 
 fn ended<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStateTerminated> {

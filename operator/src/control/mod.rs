@@ -48,7 +48,7 @@ use kube::{
 };
 use tokio::sync::Mutex;
 
-use crate::{certificates::domain, members::Silences, metrics::Metrics, resource::ConclaveCluster};
+use crate::{certificates::domain, members::Silences, metrics::Metrics, observe::Backoff, resource::ConclaveCluster};
 use admit::Admitted;
 use caches::Caches;
 use look::now_s;
@@ -80,6 +80,7 @@ struct Operator {
 #[derive(Clone, Default)]
 struct Memory {
     silences: Silences,
+    backoff: Backoff,
     admitted: Option<Admitted>,
     /// Looks in a row that failed.
     failures: u32,
@@ -151,9 +152,10 @@ async fn reconcile(
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     operator.metrics.looked();
     let mut memory = operator.memory.lock().await.get(&key).cloned().unwrap_or_default();
-    let next = operator.pass(cluster, &mut memory).await?;
+    let next = operator.pass(cluster, &mut memory).await;
     let mut memories = operator.memory.lock().await;
-    memories.insert(key, Memory { failures: 0, ..memory });
+    memories.insert(key, Memory { failures: if next.is_ok() { 0 } else { memory.failures }, ..memory });
+    let next = next?;
     // Clusters go without a word to us.
     if next.is_none() || memories.len() > operator.clusters.len() {
         let is_there =

@@ -49,7 +49,12 @@ impl Operator {
             true => Some(self.certify(&mut objects).await.map_err(|refusal| refusal.to_string())),
             false => None,
         };
-        let look = Look::through(objects.urls(), objects, &mut memory.silences).await?;
+        let mut look = Look::through(objects.urls(), objects, &mut memory.silences).await?;
+        memory.backoff.apply(&mut look.seen);
+        // Time during which the operator may not recreate Pods does not count against a member or the quorum.
+        if cluster.spec.paused || cluster.spec.hibernate {
+            memory.silences = Silences::default();
+        }
         if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
             return Ok(None);
         }

@@ -99,6 +99,11 @@ pub fn mode_of(pod: &Pod) -> Option<Mode> {
     Some(Mode::Resume(Some(MemberId(u64::from_str_radix(member, 16).ok()?))))
 }
 
+/// Whether all of the Pod's containers have stopped for good.
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
+    matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
+}
+
 /// How a container ended, if it did: between two starts, the one before.
 pub(crate) fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
     [&container.state, &container.last_state].into_iter().find_map(|state| state.as_ref()?.terminated.as_ref())

@@ -4,6 +4,7 @@
 //! Whatever cannot be understood stops the planner for this cluster ([`Unreadable`]), rather than look like something that is
 //! not there.
 
+mod backoff;
 mod disks;
 mod members;
 mod objects;
@@ -11,6 +12,7 @@ mod operations;
 mod pods;
 mod wanted;
 
+pub use backoff::Backoff;
 pub use disks::{KEPT, MEMBER, disks};
 pub use members::members;
 pub use objects::Objects;

@@ -11,7 +11,7 @@ use super::{
     pods, status, wanted,
 };
 use crate::{
-    manifest::{CLIENT_PORT, Names, serial_of},
+    manifest::{CLIENT_PORT, Names, is_terminal, serial_of},
     members::{Answers, Silences},
     plan::{Observed, Serial, Wanted},
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser, Unreadable},
@@ -44,7 +44,8 @@ impl Objects {
     #[must_use]
     pub fn doors(&self) -> BTreeMap<Serial, Option<String>> {
         let url = |pod: &Pod| {
-            let ip = pod.status.as_ref()?.pod_ip.as_deref()?.parse().ok()?;
+            // A terminal Pod still shows its address, which may belong to another Pod by now.
+            let ip = pod.status.as_ref().filter(|_| !is_terminal(pod))?.pod_ip.as_deref()?.parse().ok()?;
             Some(Names::of(&self.cluster).client_url_at(SocketAddr::new(ip, CLIENT_PORT)))
         };
         self.pods.iter().filter_map(|pod| Some((serial_of(&pod.metadata)?, url(pod)))).collect()

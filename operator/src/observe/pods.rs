@@ -7,8 +7,8 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{RESTORE, last_end, mode_of, room_of, serial_of, template_of},
-    plan::{Pod, PodState, Serial},
+    manifest::{RESTORE, is_terminal, last_end, mode_of, room_of, serial_of, template_of},
+    plan::{Mode, Pod, PodState, Serial},
     resource::{Unreadable, seconds},
 };
 
@@ -60,11 +60,17 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     if let Some(deleted) = &meta.deletion_timestamp {
         return (PodState::Leaving, seconds(deleted));
     }
+    // The phase comes first: the container statuses of a terminal Pod may be missing or out of date.
+    if is_terminal(pod) {
+        return match server(pod).and_then(code_and_time) {
+            Some((0, at_s)) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
+            end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |(_, at_s)| at_s)),
+        };
+    }
     if let Some(refused_s) = not_restored_s(pod) {
         return (PodState::Refused, refused_s);
     }
-    let containers = pod.status.as_ref().and_then(|status| status.container_statuses.as_deref()).unwrap_or_default();
-    let Some(server) = containers.iter().find(|container| container.name == "conclave") else {
+    let Some(server) = server(pod) else {
         return (PodState::Waiting, created_s);
     };
     if let Some(running) = server.state.as_ref().and_then(|state| state.running.as_ref()) {
@@ -72,7 +78,6 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     }
     // Between two restarts the end of the last one tells.
     match code_and_time(server) {
-        Some((0, at_s)) if is_over(pod) => (PodState::Done, at_s),
         Some((REFUSED, at_s)) => (PodState::Refused, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
     }
@@ -92,7 +97,6 @@ fn code_and_time(container: &ContainerStatus) -> Option<(i32, u64)> {
     Some((end.exit_code, end.finished_at.as_ref().map_or(0, seconds)))
 }
 
-/// The kubelet starts it no more.
-fn is_over(pod: &KubePod) -> bool {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Succeeded")
+fn server(pod: &KubePod) -> Option<&ContainerStatus> {
+    pod.status.as_ref()?.container_statuses.as_deref()?.iter().find(|container| container.name == "conclave")
 }

@@ -3,6 +3,7 @@
 use super::{
     observed::{DiskState, Mode, Observed, PodState, Retention, Serial, Stage, Status},
     step::{Plan, Reason, Step},
+    upkeep,
 };
 
 /// Disks that are there before there was a cluster hold somebody's data: of a resource that was deleted and made again, or
@@ -22,6 +23,9 @@ pub(super) fn begin(seen: &Observed) -> Plan {
 }
 
 pub(super) fn go_on(seen: &Observed, seed: Serial) -> Plan {
+    if let Some(plan) = upkeep::delete_ended(seen).or_else(|| upkeep::await_backoff(seen)) {
+        return plan;
+    }
     match seen.disks.get(&seed).map(|disk| disk.state) {
         None => {
             let bytes = seen.wanted.disk_bytes;

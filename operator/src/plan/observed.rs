@@ -237,8 +237,14 @@ pub enum PodState {
     /// No container runs: no node, no image, or a crash after another.
     Waiting,
     Running,
-    /// It did what it was for, and ended.
+    /// A recovery Pod that finished its work.
     Done,
+    /// Any other Pod in phase `Failed` or `Succeeded`, for example after an eviction or a node shutdown. The kubelet never
+    /// restarts it, and it says nothing about the disk.
+    Ended {
+        /// Its predecessors ended too, so it is not recreated yet.
+        backing_off: bool,
+    },
     /// It ended because of what is on its disk, or is not (exit code 78): no restart will help.
     Refused,
     /// It is being deleted, and may run until that is done.

@@ -9,6 +9,7 @@ use super::{
         Cluster, ClusterId, DiskState, Kind, Mode, Observed, Operation, PodState, Recovery, Retention, Serial, Stage,
     },
     step::{Guard, Plan, Reason, Step},
+    upkeep,
 };
 
 /// If it was asked for, was not done before, and nobody has led for so long that nobody will.
@@ -55,6 +56,9 @@ pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade
         );
     }
     if let Some(plan) = stop_others(seen, survivor) {
+        return plan;
+    }
+    if let Some(plan) = upkeep::delete_ended(seen).or_else(|| upkeep::await_backoff(seen)) {
         return plan;
     }
     let Some(pod) = seen.pods.get(&survivor) else {

@@ -40,11 +40,11 @@ pub(super) fn go_on(seen: &Observed, cluster: ClusterId, operation: Option<&Oper
         Cluster::Led(roster) => {
             let run = Run { seen, roster, operation };
             let next = upkeep::make_pods(seen, Some(roster)).or_else(|| RULES.iter().find_map(|rule| rule(&run)));
-            next.unwrap_or_else(|| run.rest())
+            next.or_else(|| upkeep::await_backoff(seen)).unwrap_or_else(|| run.rest())
         }
         Cluster::Silent { since_s } => {
             let next = upkeep::make_pods(seen, None).or_else(|| recovery::begin(seen, cluster));
-            next.unwrap_or_else(|| silent(seen, *since_s))
+            next.or_else(|| upkeep::await_backoff(seen)).unwrap_or_else(|| silent(seen, *since_s))
         }
     }
 }

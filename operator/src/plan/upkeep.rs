@@ -15,16 +15,36 @@ use super::{
 pub(super) fn make_pods(seen: &Observed, roster: Option<&Roster>) -> Option<Plan> {
     let sound = seen.disks.iter().filter(|(_, disk)| disk.state == DiskState::Sound && !disk.kept);
     let mut members = sound.filter(|(serial, _)| roster.is_none_or(|roster| roster.find(**serial).is_some()));
-    members.find_map(|(serial, disk)| match seen.pods.get(serial) {
-        None => {
-            let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
-            Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("{serial} has a disk and no Pod")))
-        }
-        Some(pod) if pod.state == PodState::Waiting && (seen.is_of_before(pod) || seen.is_to_restart(*serial)) => {
-            seen.delete_pod(*serial, format!("the Pod of {serial} does not run, and another one is asked for by now"))
-        }
-        Some(_) => None,
-    })
+    members
+        .find_map(|(serial, disk)| match seen.pods.get(serial) {
+            None => {
+                let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
+                Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("{serial} has a disk and no Pod")))
+            }
+            Some(pod) if pod.state == PodState::Waiting && (seen.is_of_before(pod) || seen.is_to_restart(*serial)) => {
+                seen.delete_pod(
+                    *serial,
+                    format!("the Pod of {serial} does not run, and another one is asked for by now"),
+                )
+            }
+            Some(pod) if pod.state == PodState::Done => {
+                seen.delete_pod(*serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
+            }
+            Some(_) => None,
+        })
+        .or_else(|| delete_ended(seen))
+}
+
+/// Deletes a terminal Pod so that it can be recreated. Nothing runs in it, so this is safe without a leader.
+pub(super) fn delete_ended(seen: &Observed) -> Option<Plan> {
+    let (serial, _) = seen.pods.iter().find(|(_, pod)| pod.state == PodState::Ended { backing_off: false })?;
+    seen.delete_pod(*serial, format!("the Pod of {serial} has terminated and the kubelet will not restart it"))
+}
+
+/// Reports a terminal Pod that will be recreated after its back-off.
+pub(super) fn await_backoff(seen: &Observed) -> Option<Plan> {
+    let (serial, _) = seen.pods.iter().find(|(_, pod)| pod.state == PodState::Ended { backing_off: true })?;
+    Some(Plan::wait(format!("the back-off of {serial}, whose Pod keeps terminating")))
 }
 
 /// Before a member votes, its disk says who it is. From then on no Pod on it begins anything anew.

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use kube::ResourceExt;
 
 use super::Said;
-use crate::manifest::last_end;
+use crate::manifest::{is_terminal, last_end};
 
 /// States through which every Pod goes.
 const PASSING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
@@ -21,6 +21,10 @@ pub(super) fn ready(pods: &[Pod]) -> Said {
 /// What keeps a Pod from running, if anything does.
 pub(crate) fn trouble(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
+    if is_terminal(pod) {
+        let details: Vec<_> = [&status.phase, &status.reason, &status.message].into_iter().flatten().cloned().collect();
+        return Some(details.join(": "));
+    }
     let homeless = || {
         let scheduled = status.conditions.as_deref()?.iter().find(|condition| condition.type_ == "PodScheduled")?;
         (scheduled.status == "False")

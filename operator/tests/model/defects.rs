@@ -2,7 +2,7 @@
 //! finds nothing. The numbers are those of `tests/failure_modes.rs`.
 
 use conclave_operator::plan::{
-    Act, Cluster, DiskState, Guard, Mode, Observed, Plan, Retention, Serial, Stage, Step, plan,
+    Act, Cluster, DiskState, Guard, Mode, Observed, Plan, PodState, Retention, Serial, Stage, Step, plan,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub(crate) enum Defect {
     NoQuorumAsked,
     /// What was noted is given up at once when it does not go on.
     GivesUpAtOnce,
+    /// A terminal Pod is treated as one that the kubelet will restart.
+    EndedPodsIgnored,
 }
 
 impl Defect {
@@ -52,6 +54,10 @@ impl Defect {
                     let guards = vec![guard, Guard::Status(seen.status.version)];
                     return Plan::Act(Box::new(Act { step, why: "its disk is lost".to_owned(), guards }));
                 }
+            }
+            Self::EndedPodsIgnored => {
+                let ended = view.pods.values_mut().filter(|pod| matches!(pod.state, PodState::Ended { .. }));
+                ended.for_each(|pod| pod.state = PodState::Waiting);
             }
             Self::DiskNotKept => view.wanted.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {

@@ -34,6 +34,8 @@ pub(crate) enum Move {
     Vanish(Serial),
     CatchUp(MemberId),
     Crash(Serial),
+    /// The kubelet ends a Pod for good, whether or not it had started. The Pod object stays.
+    Evict(Serial),
     Wipe(Serial),
     Lose(Serial),
 }
@@ -97,6 +99,11 @@ impl World {
             if self.faults.crashes > 0 && pod.state == PodState::Running {
                 moves.push(Move::Crash(*serial));
             }
+            if self.faults.evictions > 0
+                && matches!(pod.state, PodState::Waiting | PodState::Running | PodState::Refused)
+            {
+                moves.push(Move::Evict(*serial));
+            }
         }
         for serial in self.data.iter().filter(|(_, data)| data.is_some()).map(|(serial, _)| *serial) {
             if self.faults.wipes > 0 {
@@ -143,6 +150,7 @@ impl World {
                 member.map(|member| member.whole = true)
             }
             Move::Crash(serial) => next.crash(serial),
+            Move::Evict(serial) => next.evict(serial),
             Move::Wipe(serial) => next.wipe(serial),
             Move::Lose(serial) => next.lose(serial),
         };
@@ -302,6 +310,12 @@ impl World {
     fn crash(&mut self, serial: Serial) -> Option<()> {
         self.faults.crashes -= 1;
         self.change_pod(serial, PodState::Waiting);
+        self.excuse()
+    }
+
+    fn evict(&mut self, serial: Serial) -> Option<()> {
+        self.faults.evictions -= 1;
+        self.change_pod(serial, PodState::Ended { backing_off: false });
         self.excuse()
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Faults {
     pub(crate) late_calls: u8,
     /// Containers that crash.
     pub(crate) crashes: u8,
+    /// Pods that reach a terminal phase.
+    pub(crate) evictions: u8,
     /// Disks that are emptied under their claim.
     pub(crate) wipes: u8,
     /// Disks that are gone, with their node.

@@ -1,0 +1,89 @@
+//! Member Pods in a terminal phase are recreated on the same disk.
+
+use std::collections::BTreeMap;
+
+use conclave_operator::{
+    manifest::{self, Start},
+    observe::{self, Backoff, Objects},
+    plan::{Plan, PodState, Serial, Step},
+    report::report,
+    resource::time,
+};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+
+use crate::{
+    observing::{cluster, container, stored},
+    situations::{LONG_AGO_S, member, pod_of, settled, silence, step, waits, with},
+};
+
+const ENDED: PodState = PodState::Ended { backing_off: false };
+
+fn pod(start: &Start, status: &Value) -> Pod {
+    stored(&manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), start), status)
+}
+
+#[test]
+fn the_phase_decides_whatever_the_containers_say() {
+    let exit = |code: i32| json!({ "terminated": { "exitCode": code } });
+    let resume = Start::Resume { cluster: None, member: None };
+    for start in [Start::Found { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, Start::Recover] {
+        let state = |status: &Value| observe::pods(&[pod(&start, status)], &BTreeMap::new()).unwrap()[&Serial(3)].state;
+        for phase in ["Failed", "Succeeded"] {
+            assert_eq!(state(&json!({ "status": { "phase": phase } })), ENDED);
+            for server in [exit(137), exit(78), json!({ "running": {} }), json!({ "waiting": {} })] {
+                assert_eq!(state(&container(phase, &server, &json!({}))), ENDED, "{start:?} {phase} {server}");
+            }
+            let clean_exit = if start == Start::Recover { PodState::Done } else { ENDED };
+            assert_eq!(state(&container(phase, &exit(0), &json!({}))), clean_exit);
+        }
+    }
+}
+
+#[test]
+fn a_terminal_pod_is_reported_and_not_dialled() {
+    let status = json!({ "status": { "phase": "Failed", "reason": "Evicted", "podIP": "127.0.0.2" } });
+    let objects = Objects {
+        cluster: cluster(&json!({ "version": "0.4.1" })),
+        pods: vec![pod(&Start::Found { token: 1 }, &status)],
+        claims: Vec::new(),
+        secrets: Vec::new(),
+        operations: Vec::new(),
+        users: Vec::new(),
+        nodes: BTreeMap::new(),
+    };
+    assert!(objects.urls().is_empty());
+    let status = report(&objects.cluster, &settled(3), &objects.pods, &Plan::Settled, None, &time(5).unwrap());
+    let ready = status.conditions.iter().find(|one| one.type_ == "MembersReady").unwrap();
+    assert_eq!((ready.status.as_str(), ready.message.as_str()), ("False", "orders-3: Failed: Evicted"));
+}
+
+#[test]
+fn recreation_comes_before_replacement_and_needs_no_leader() {
+    for state in [ENDED, PodState::Done] {
+        let led = with(settled(3), |seen| {
+            pod_of(seen, 2).state = state;
+            member(seen, 2).silent_since_s = Some(LONG_AGO_S);
+        });
+        for seen in [with(led.clone(), silence), led] {
+            assert_eq!(step(&seen), Step::DeletePod { serial: Serial(2), force: false });
+        }
+    }
+}
+
+#[test]
+fn repeated_terminations_back_off_and_reset() {
+    let (mut seen, mut backoff) = (with(settled(1), silence), Backoff::default());
+    pod_of(&mut seen, 1).state = ENDED;
+    for (ran_s, delay_s) in [(1, 0), (1, 2), (1, 4), (1, 8), (1, 16), (1, 32), (1, 60), (1, 60), (600, 0)] {
+        seen.now_s += ran_s;
+        pod_of(&mut seen, 1).stamp.uid += 1;
+        for _ in 0..delay_s {
+            backoff.apply(&mut seen);
+            assert!(waits(&seen).contains("back-off"));
+            seen.now_s += 1;
+        }
+        backoff.apply(&mut seen);
+        assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: false });
+    }
+}
