@@ -38,6 +38,10 @@ pub enum Mutant {
     EmptiedComesBack,
     /// A member whose log rotted begins it anew behind what it has applied, and asks nobody.
     RecoversAlone,
+    /// The apply loop answers a request with the result of one that had the same ticket before a restart.
+    ReplyFromEarlierBoot,
+    /// Start-up does not install a snapshot that Raft accepted just before a crash.
+    StartSkipsSnapshot,
     /// A learner is added as a voter.
     LearnerVotes,
     /// Raft takes the next change while the one before it is not in force.
@@ -131,6 +135,8 @@ impl Mutant {
         Self::ExpiryOfAnother,
         Self::EmptiedComesBack,
         Self::RecoversAlone,
+        Self::ReplyFromEarlierBoot,
+        Self::StartSkipsSnapshot,
         Self::LearnerVotes,
         Self::TwoChanges,
         Self::ChangeBeforeOwnTerm,

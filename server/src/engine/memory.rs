@@ -157,9 +157,8 @@ impl MemoryEngine {
         twin.drop_history(Part::Some);
     }
 
-    pub(super) fn rewrite_history(&self, floor: Revision) {
+    pub(super) fn rewrite_history(&self) {
         let mut twin = self.lock();
-        twin.floor = twin.floor.max(floor);
         // RocksDB flushes what it is asked to rewrite.
         twin.flushed = twin.sequence;
         twin.drop_history(Part::All);

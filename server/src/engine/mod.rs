@@ -308,8 +308,8 @@ impl Engine {
         match &self.store {
             Store::Rocks(stores) => stores.current().stale(floor),
             Store::Memory(memory) => {
-                memory.rewrite_history(floor);
-                Vec::new()
+                memory.drop_history(floor);
+                vec![Piece { family: Family::Log, from: None, to: None }]
             }
         }
     }
@@ -336,7 +336,7 @@ impl Engine {
     pub fn compact(&self, piece: &Piece) {
         match &self.store {
             Store::Rocks(stores) => stores.current().compact(piece),
-            Store::Memory(_) => {}
+            Store::Memory(memory) => memory.rewrite_history(),
         }
     }
 

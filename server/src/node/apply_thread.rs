@@ -34,7 +34,10 @@ use super::{
     thread::{behind, broken, in_place_of, lock, stop_process},
 };
 use crate::{
+    failure::Failure,
     lease,
+    mutants::{self, Mutant},
+    mvcc::Position,
     snapshot::ArchiveMeta,
     state::{Applied, Committed, Events, LeaseEffect, State},
     types::Term,
@@ -69,8 +72,17 @@ pub(super) enum ApplyItem {
     Discard(ArchiveMeta),
 }
 
+/// A snapshot that is being installed.
+struct Installation {
+    install: Install,
+    archive: ArchiveMeta,
+    before: Position,
+    began: Instant,
+}
+
 pub(super) struct ApplyThread<Io: LogIo> {
-    state: State,
+    pub(super) state: State,
+    installing: Option<Installation>,
     staging: Arc<Mutex<Staging<Io>>>,
     shared: Arc<Shared>,
     items: Arc<Queue<ApplyItem>>,
@@ -83,7 +95,7 @@ pub(super) struct ApplyThread<Io: LogIo> {
 
 impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
     fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
-        in_place_of("apply", || lock(self).step(items));
+        in_place_of("apply", || lock(self).drain(items));
         false
     }
 }
@@ -96,7 +108,16 @@ impl<Io: LogIo> ApplyThread<Io> {
         items: Arc<Queue<ApplyItem>>,
         slow_ms: u64,
     ) -> Self {
-        let thread = Self { state, staging, shared, items, slow_ms, outcomes: Vec::new(), sorted: Sorted::default() };
+        let thread = Self {
+            state,
+            installing: None,
+            staging,
+            shared,
+            items,
+            slow_ms,
+            outcomes: Vec::new(),
+            sorted: Sorted::default(),
+        };
         thread.count_leases();
         thread
     }
@@ -112,52 +133,88 @@ impl<Io: LogIo> ApplyThread<Io> {
         queue.allow(&apply);
         let mut items = Vec::new();
         while queue.take(&mut items, None) != Taken::Closed {
-            lock(&apply).step(&mut items);
+            lock(&apply).drain(&mut items);
         }
     }
 
-    fn step(&mut self, items: &mut Vec<ApplyItem>) {
+    /// Steps until all items are done. Stops the process on a failure.
+    fn drain(&mut self, items: &mut Vec<ApplyItem>) {
+        while !items.is_empty() {
+            if let Err(failure) = self.step(items).and_then(|()| self.install_throttled()) {
+                stop_process(failure);
+            }
+        }
+    }
+
+    /// Completes an installation, if one has begun: at full speed first, then at low priority and with pauses.
+    fn install_throttled(&mut self) -> Result<(), Failure> {
+        let may_rest = |apply: &Self| apply.shared.install_may_rest.load(Relaxed);
+        loop {
+            let Some(Installation { install, began, .. }) = &self.installing else { return Ok(()) };
+            if self.shared.host.now() - *began >= INSTALL_AT_ONCE || (install.bytes() >= SMALL_STATE && may_rest(self))
+            {
+                break;
+            }
+            self.step_install()?;
+        }
+        behind("install", || {
+            let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE, STEP_BYTES);
+            self.step_install()?;
+            while self.is_installing() {
+                pace.rest(!may_rest(self));
+                self.step_install()?;
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn is_installing(&self) -> bool {
+        self.installing.is_some()
+    }
+
+    /// Applies items up to and including the first snapshot, and leaves the rest in `items`. The caller must complete the
+    /// installation with [`Self::step_install`] before the next step.
+    pub(super) fn step(&mut self, items: &mut Vec<ApplyItem>) -> Result<(), Failure> {
         let mut batch = Batch::default();
-        for item in items.drain(..) {
+        let snapshot = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
+        for item in items.drain(..snapshot.map_or(items.len(), |at| at + 1)) {
             match item {
                 ApplyItem::Entries(entries) => {
                     for entry in entries {
                         let (bytes, entry) = (entry.data.len(), decode(entry));
                         if is_chore(&entry) {
                             // Who waits for what is in front of it need not wait for this too.
-                            self.apply(&mut batch);
+                            self.apply(&mut batch)?;
                         }
                         batch.add(entry, bytes);
                         if batch.is_full() {
-                            self.apply(&mut batch);
+                            self.apply(&mut batch)?;
                         }
                     }
                 }
                 ApplyItem::Promoted(term) => {
-                    self.apply(&mut batch);
+                    self.apply(&mut batch)?;
                     self.shared.keeper.promote(term, &self.state.read_view(), self.shared.now_ms());
                 }
                 ApplyItem::Demoted => {
-                    self.apply(&mut batch);
+                    self.apply(&mut batch)?;
                     self.shared.keeper.demote();
                 }
                 ApplyItem::Install(archive) => {
-                    self.apply(&mut batch);
-                    self.install(&archive);
+                    self.apply(&mut batch)?;
+                    let install = Install::new(&mut lock(&self.staging), &archive);
+                    let (before, began) = (self.state.read_view().position, self.shared.host.now());
+                    self.installing = Some(Installation { install, archive, before, began });
                 }
-                ApplyItem::Discard(archive) => {
-                    if let Err(failed) = lock(&self.staging).discard(&archive) {
-                        stop_process(failed);
-                    }
-                }
+                ApplyItem::Discard(archive) => lock(&self.staging).discard(&archive)?,
             }
         }
-        self.apply(&mut batch);
+        self.apply(&mut batch)
     }
 
-    fn apply(&mut self, batch: &mut Batch) {
+    fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {
         if batch.entries.is_empty() {
-            return;
+            return Ok(());
         }
         let entries = std::mem::take(&mut batch.entries);
         batch.bytes = 0;
@@ -165,12 +222,12 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.state.set_watched(self.shared.inbox.is_watched());
         let offer_core: fn() = if ENDED_AT_LEISURE.contains(&ended) { thread::yield_now } else { || {} };
         offer_core();
-        let began = Instant::now();
-        let applied = match self.state.apply_with(entries, offer_core) {
-            Ok(applied) => applied,
-            Err(stop) => stop_process(stop),
-        };
-        let took = began.elapsed();
+        let began = self.shared.host.now();
+        let applied = self.state.apply_with(entries, offer_core)?;
+        let took = self.shared.host.now() - began;
+        if let Some(simulator) = &self.shared.host.simulator {
+            simulator.applied(&applied);
+        }
         if took > Duration::from_millis(self.slow_ms) {
             Stats::add(&self.shared.stats.slow_applies, 1);
             let expected_duration = format!("{}ms", self.slow_ms);
@@ -184,34 +241,25 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.tell(applied);
         if ended > 0 {
             // Each entry behind it is taken to cost as much as a lease.
-            self.shared.keeper.ending_took(ended, began.elapsed().mul_f64(ended as f64 / (ended + count - 1) as f64));
+            let took = self.shared.host.now() - began;
+            self.shared.keeper.ending_took(ended, took.mul_f64(ended as f64 / (ended + count - 1) as f64));
         }
+        Ok(())
+    }
+
+    /// Installs the next part of the snapshot. The receiver needs the staging lock too, so each part takes it separately.
+    pub(super) fn step_install(&mut self) -> Result<(), Failure> {
+        let Some(installation) = &mut self.installing else { return Ok(()) };
+        let is_done = installation.install.step(&mut lock(&self.staging), &mut self.state)?;
+        if let Some(installation) = self.installing.take_if(|_| is_done) {
+            self.installed(installation);
+        }
+        Ok(())
     }
 
     /// In the order of a batch: the view first, then who watches, then who waits. Proposals of this member that are in
     /// the archive were answered by nobody and time out, as those of a leader that is lost do.
-    fn install(&mut self, archive: &ArchiveMeta) {
-        let began = Instant::now();
-        let before = self.state.read_view().position;
-        let mut install = Install::new(&mut lock(&self.staging), archive);
-        let (staging, state, shared) = (&self.staging, &mut self.state, &self.shared);
-        // Whoever receives takes the lock too, so it is not held for more than a step.
-        let mut step = |install: &mut Install| {
-            install.step(&mut lock(staging), state).unwrap_or_else(|failed| stop_process(failed))
-        };
-        let may_rest = || shared.install_may_rest.load(Relaxed);
-        let mut is_done = step(&mut install);
-        while !is_done && began.elapsed() < INSTALL_AT_ONCE && (install.bytes() < SMALL_STATE || !may_rest()) {
-            is_done = step(&mut install);
-        }
-        if !is_done {
-            behind("install", || {
-                let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE, STEP_BYTES);
-                while !step(&mut install) {
-                    pace.rest(!may_rest());
-                }
-            });
-        }
+    fn installed(&mut self, Installation { archive, before, began, .. }: Installation) {
         let now = self.state.read_view().position;
         if now.revision > before.revision {
             // Nobody was told what happened in between: who watches reads it from the new change log, or hears that it
@@ -222,7 +270,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             self.shared.reclaim.compacted(now.compacted);
         }
         Stats::add(&self.shared.stats.archives_installed, 1);
-        let took_ms = began.elapsed().as_millis();
+        let took_ms = (self.shared.host.now() - began).as_millis();
         let (index, revision) = (archive.index.0, now.revision.0);
         tracing::info!(target: "conclave", index, revision, took_ms, "the state is that of another member");
         self.shared.roster.publish(&self.state.read_view().view);
@@ -257,7 +305,8 @@ impl<Io: LogIo> ApplyThread<Io> {
             }
             let identity = self.shared.identity;
             let Some(request) = one.request else { continue };
-            if request.member == identity.member.0 && request.boot == identity.boot && request.sequence != 0 {
+            let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
+            if request.member == identity.member.0 && same_boot && request.sequence != 0 {
                 let answer = one.reply.map(|reply| Answer { reply, revision: one.revision, term });
                 self.outcomes.push((Ticket(request.sequence), Outcome::Answer(answer)));
             }

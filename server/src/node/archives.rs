@@ -370,13 +370,8 @@ impl<I: LogIo> ArchiveDoor<I> {
             // At an end that is slow the answer was waited for, here the chunks were made: both are the archive's time.
             // Where nobody writes nobody is disturbed.
             pace.rest(writes.have_ceased(self.shared.applied(), Instant::now()) || archives.is_pressed());
-            match archives.hear(outgoing, answer, self.shared.now_ms()) {
-                Heard::GoesOn => {}
-                Heard::Closed => return true,
-                Heard::Over(ok) => {
-                    self.events.push(Event::ArchiveSent { to: outgoing.to, ok });
-                    return true;
-                }
+            if self.handle_response(outgoing, answer) != Heard::GoesOn {
+                return true;
             }
             while let Some(chunk) = outgoing.next_chunk(&mut |bytes| pace.passed(bytes)) {
                 if !pipe.send(chunk) {
@@ -387,7 +382,17 @@ impl<I: LogIo> ArchiveDoor<I> {
         !archives.is_open(outgoing)
     }
 
-    pub(super) fn is_open(&self, outgoing: &Outgoing) -> bool {
+    /// Handles a response of the follower, and notifies Raft when the transfer ends.
+    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender) -> Heard {
+        let heard = self.shared.archives.hear(outgoing, response, self.shared.now_ms());
+        if let Heard::Over(ok) = heard {
+            self.events.push(Event::ArchiveSent { to: outgoing.to, ok });
+        }
+        heard
+    }
+
+    #[must_use]
+    pub fn is_open(&self, outgoing: &Outgoing) -> bool {
         self.shared.archives.is_open(outgoing)
     }
 
@@ -396,39 +401,47 @@ impl<I: LogIo> ArchiveDoor<I> {
     /// # Errors
     /// Final: the member has to stop.
     pub fn take(&self, pipe: &mut Taking) -> Result<(), StagingFailed> {
+        let from = pipe.member();
+        receive(pipe, |incoming, frame| self.handle_frame(from, incoming, frame), || self.shared.is_stopping())
+    }
+
+    /// Handles a frame as [`Incoming::take`] does, and notifies Raft once the snapshot is staged.
+    ///
+    /// # Errors
+    /// The member has to stop.
+    pub fn handle_frame(
+        &self,
+        from: MemberId,
+        incoming: &mut Incoming,
+        frame: ToReceiver,
+    ) -> Result<Option<ToSender>, StagingFailed> {
         let begin =
             |staging: &mut Staging<I>, meta: &ArchiveMeta, term| staging.begin(meta, term, self.shared.applied());
-        let stopping = || self.shared.is_stopping();
-        if let Some((meta, term)) = receive(&self.staging, pipe, begin, stopping)? {
-            // Raft hears of it only now.
-            let message = snapshot_message(pipe.member(), self.shared.identity.member, term, &meta);
-            self.events.push(Event::ArchiveStaged(message));
-            let _ = pipe.send(ToSender::Staged);
+        let response = incoming.take(&mut lock(&self.staging), frame, begin)?;
+        if response == Some(ToSender::Staged)
+            && let Some((meta, term)) = incoming.archive()
+        {
+            self.events.push(Event::ArchiveStaged(snapshot_message(from, self.shared.identity.member, term, &meta)));
         }
-        Ok(())
+        Ok(response)
     }
 }
 
-/// Takes what comes over one connection, until it ends, nothing more is wanted, or the archive is staged, which its
-/// sender is not told yet. `begin` decides whether it is wanted.
-pub(super) fn receive<I: LogIo>(
-    staging: &Mutex<Staging<I>>,
+/// Responds to the frames of one connection until it ends, or until the snapshot is staged or rejected.
+pub(super) fn receive(
     pipe: &mut Taking,
-    begin: impl Fn(&mut Staging<I>, &ArchiveMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
+    handle_frame: impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed>,
     stopping: impl Fn() -> bool,
-) -> Result<Option<(ArchiveMeta, Term)>, StagingFailed> {
+) -> Result<(), StagingFailed> {
     let mut incoming = Incoming::default();
     while !stopping() {
         let Some(frame) = pipe.receive(PATIENCE) else { break };
-        // In a statement of its own: the lock is let go before anything is sent.
-        let answer = incoming.take(&mut lock(staging), frame, &begin)?;
-        match answer {
-            Some(ToSender::Staged) => return Ok(incoming.archive()),
+        match handle_frame(&mut incoming, frame)? {
             Some(answer) if pipe.send(answer) && matches!(answer, ToSender::Have(_)) => {}
             _ => break,
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// One connection on which an archive comes.

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use super::{
     core::Fetch,
-    log::{LogIo, LogReader},
+    log::{LogIo, LogReader, ReadError},
     pace::Pace,
     queue::{Queue, Taken},
     raft_thread::Event,
@@ -92,14 +92,17 @@ impl<Io: LogIo> Feeder<Io> {
             for fetch in waiting.drain(..) {
                 let account = accounts.take(fetch.from, self.reader.last_index());
                 pace.rest(account.may_not_rest());
-                let entries = match fetch.read(&self.reader) {
-                    Ok(entries) => entries,
-                    Err(failed) => stop_process(failed),
-                };
-                accounts.put(account, entries.len());
-                self.raft.push(Event::Fetched { fetch, entries });
+                accounts.put(account, self.step(fetch).unwrap_or_else(|failed| stop_process(failed)));
             }
         }
+    }
+
+    /// Reads the requested entries and passes them to Raft. Returns their number.
+    pub(super) fn step(&self, fetch: Fetch) -> Result<usize, ReadError> {
+        let entries = fetch.read(&self.reader)?;
+        let count = entries.len();
+        self.raft.push(Event::Fetched { fetch, entries });
+        Ok(count)
     }
 }
 

@@ -23,7 +23,7 @@ impl First {
     /// # Errors
     /// If they do not make a cluster in which the one of this name is.
     pub fn of(initial: &[InitialMember], name: &str, token: &str, origin: &Origin) -> Result<Self, StartError> {
-        first_of(initial, name, token, Some(origin))
+        first_of(initial, name, token, Some(origin), members::member_id)
     }
 
     #[must_use]
@@ -37,16 +37,22 @@ impl First {
 /// themselves.
 pub(super) fn first_members(config: &NodeConfig, origin: Option<&Origin>) -> Result<First, StartError> {
     let initial = config.initial.as_ref().map_err(|error| StartError::Initial(error.clone()))?;
-    first_of(initial, &config.name, &config.token, origin)
+    first_of(initial, &config.name, &config.token, origin, config.host.member_id)
 }
 
-fn first_of(initial: &[InitialMember], name: &str, token: &str, origin: Option<&Origin>) -> Result<First, StartError> {
+fn first_of(
+    initial: &[InitialMember],
+    name: &str,
+    token: &str,
+    origin: Option<&Origin>,
+    member_id: fn(&[String], &str) -> MemberId,
+) -> Result<First, StartError> {
     let token = origin.map_or_else(|| token.to_owned(), |origin| origin.token(token));
     let mut named = initial.iter().filter(|member| member.name == name);
     let (Some(this), None) = (named.next(), named.next()) else {
         return Err(StartError::NotInitial(name.to_owned()));
     };
-    let id = |member: &InitialMember| members::member_id(&member.peer_urls, &token);
+    let id = |member: &InitialMember| member_id(&member.peer_urls, &token);
     let member = |member: &InitialMember| Member::founder(id(member), member.peer_urls.clone());
     let all: Vec<_> = initial.iter().map(member).collect();
     let mut ids: Vec<_> = all.iter().map(|member| member.id).collect();

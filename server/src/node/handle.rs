@@ -27,7 +27,7 @@ use super::{
     drive::TICK_MS,
     encode, lease_desk,
     log::{LogEntry, ReadError},
-    mailbox::{Carrier, Load, Mailbox, Outcome, Ticket, Urgency},
+    mailbox::{Carrier, Load, Mailbox, Outcome, Urgency},
     message::{LeaseTime, LeaseWish},
     queue::Queue,
     raft_thread::Event,
@@ -165,7 +165,7 @@ impl Handle {
         if urgency == Urgency::Bulk && shared.apply_trails_by() > super::mailbox::MAX_IN_FLIGHT as u64 {
             return Err(Error::RequestTooManyRequests);
         }
-        let mut entry = encode::entry(shared.identity, Ticket(0), shared.term(), idempotency, command);
+        let mut entry = shared.entry(shared.term(), idempotency, command);
         let mut size = entry.encoded_len();
         if size > self.limits.max_request_bytes + HEADER_BYTES {
             return Err(Error::RequestTooLarge);

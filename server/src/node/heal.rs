@@ -21,7 +21,6 @@
 //! [`log::MAX_ASIDE`]. How long it takes is up to the other members; the process waits for as long as they need.
 
 use std::{
-    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{
@@ -33,24 +32,25 @@ use std::{
 };
 
 use super::{
-    archives::receive,
-    datadir::DataDir,
-    log::{self, LogOptions, OpenError, RealIo, Ruin},
+    archives::{Incoming, receive},
+    host::Host,
+    log::{self, LogIo, OpenError, Ruin},
     message::{Message, MessageKind},
     pipe::Taking,
     raft_thread::Event,
     recovering::{Begin, Progress, Recovering, Remains},
     recovery::Mismatch,
     refusal::StartError,
-    staging::Staging,
+    staging::{Staging, StagingFailed},
     start::{self, Found, NodeConfig, Prepared},
     thread::{lock, spawn_behind, stop_process},
     transport::Transport,
+    volume::{Area, Volume},
 };
 use crate::{
     engine::{self, Engine},
     members::{self, Member},
-    snapshot::{Refusal, ToSender},
+    snapshot::{Refusal, ToReceiver, ToSender},
     state::State,
     types::{LogIndex, MemberId},
 };
@@ -135,7 +135,7 @@ impl Recovery {
 pub(super) fn diagnose(
     error: StartError,
     config: &NodeConfig,
-    dir: &DataDir,
+    dir: &impl Volume,
     state: &State,
     engine: &Engine,
 ) -> Result<Ill, StartError> {
@@ -155,28 +155,28 @@ pub(super) fn diagnose(
     if others.is_empty() {
         return Err(error);
     }
-    let ruin = Ruin::look(RealIo::new(&dir.log_dir()), identity.incarnation)?;
+    let ruin = Ruin::look(dir.files(Area::Log, config), identity.incarnation)?;
     let remains = Remains::of(identity.member, others, ruin.hard_state, state, stateless)?;
     let recovery = Recovery { why: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::Alone)) };
     Ok(Ill { remains, members, recovery: Arc::new(recovery) })
 }
 
 /// The store; an empty one where it cannot be opened and others hold all of it. What then follows finds the state lost.
-pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, StartError> {
-    let open = || Engine::open(&dir.kv_dir(), &config.engine);
+pub(super) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
+    let open = || dir.open_store(&config.engine);
     if config.care.heals {
-        if let Some(found) = engine::condemned(&dir.kv_dir()) {
+        if let Some(found) = dir.damage_report() {
             // A store that opens is worth more than a wait for a majority that there is not without this member.
             let voters: Vec<_> = start::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
             let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
-            if others <= voters.len() / 2 || !put_aside(dir, &found)? {
+            if others <= voters.len() / 2 || !put_aside(config, dir, &found)? {
                 tracing::error!(target: "conclave", found, "the state is damaged, and no majority can give another: restore a backup");
             }
         }
-        engine::note_damage_in(&dir.kv_dir());
+        dir.reset_damage_report();
     }
     // What keeps it from being looked at is said by the opening.
-    let looked = Engine::open_to_look(&dir.kv_dir(), &config.engine, Path::new("")).ok();
+    let looked = dir.open_store_read_only(&config.engine).ok();
     let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
     if let (Some(looked), Ok(1..)) = (looked, &unlisted) {
         spare_the_only_copy(config, dir, &looked)?;
@@ -186,16 +186,20 @@ pub(super) fn open_state(config: &NodeConfig, dir: &DataDir) -> Result<Engine, S
         opened => return Ok(opened?),
     };
     let others = start::remembered(config, dir).iter().any(|member| member.id != dir.identity().member);
-    if others && config.care.heals && put_aside(dir, &error.to_string())? { Ok(open()?) } else { Err(error.into()) }
+    if others && config.care.heals && put_aside(config, dir, &error.to_string())? {
+        Ok(open()?)
+    } else {
+        Err(error.into())
+    }
 }
 
 /// False: it stays, for without its votes no state would help this member.
-fn put_aside(dir: &DataDir, found: &str) -> Result<bool, StartError> {
+fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool, StartError> {
     let identity = dir.identity();
-    if !identity.initialised || Ruin::look(RealIo::new(&dir.log_dir()), identity.incarnation).is_err() {
+    if !identity.initialised || Ruin::look(dir.files(Area::Log, config), identity.incarnation).is_err() {
         return Ok(false);
     }
-    let Some(aside) = dir.put_state_aside()? else { return Ok(false) };
+    let Some(aside) = dir.quarantine_store()? else { return Ok(false) };
     let aside = aside.display();
     tracing::error!(target: "conclave", found, %aside, "the state is damaged; it was put aside, and another member's takes its place");
     Ok(true)
@@ -205,16 +209,16 @@ fn put_aside(dir: &DataDir, found: &str) -> Result<bool, StartError> {
 ///
 /// A list of files that lost its last record looks like a crash in a flush: the store goes back to the flush before, and removes
 /// the tables of the last one. Only the log can tell that it was cut on the word of that flush, and that they are the only copy.
-fn spare_the_only_copy(config: &NodeConfig, dir: &DataDir, engine: &Engine) -> Result<(), Mismatch> {
+fn spare_the_only_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
     let (identity, known) = (dir.identity(), table(engine));
     let members = if known.is_empty() { start::remembered(config, dir) } else { known.clone() };
     // A log may begin behind an archive too, and who was sent one is not alone, whatever its table says.
-    let was_sent_one = std::fs::read_dir(dir.archive_dir()).is_ok_and(|mut files| files.next().is_some());
+    let was_sent_one = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
     if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
         return Ok(());
     }
     let (applied, _) = State::persisted(engine);
-    match log::examine(&Arc::new(RealIo::to_look(&dir.log_dir())), identity.incarnation) {
+    match log::examine(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
         _ if known.is_empty() => Err(Mismatch::StateLost),
         Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
         _ => Ok(()),
@@ -225,7 +229,7 @@ fn table(engine: &Engine) -> Vec<Member> {
     members::all(&engine.view())
 }
 
-impl Prepared {
+impl<V: Volume> Prepared<V> {
     /// What to tell of this member, if it has to recover before it can start.
     #[must_use]
     pub fn recovery(&self) -> Option<Arc<Recovery>> {
@@ -241,42 +245,60 @@ impl Prepared {
     /// # Errors
     /// See [`StartError`].
     pub fn recover(mut self, stop: &AtomicBool) -> Result<Option<Self>, StartError> {
-        let Found::Ill(ill) = &self.found else { return Ok(Some(self)) };
+        let Some(mut waiting) = self.begin_recovery() else { return Ok(Some(self)) };
+        let Some(begin) = waiting.run(stop) else { return Ok(None) };
+        self.finish_recovery(waiting, begin)?;
+        Ok(Some(self))
+    }
+
+    /// Starts to accept messages for a recovery. Returns `None` if the member needs none.
+    #[must_use]
+    pub fn begin_recovery(&self) -> Option<RecoveryLoop<V::Io>> {
+        let Found::Ill(ill) = &self.found else { return None };
         let recovery = Arc::clone(&ill.recovery);
         tracing::error!(
             target: "conclave",
             found = recovery.why(),
             "synced data is lost here; the member neither votes nor answers before it has it again from the others"
         );
-        let mut waiting = Waiting {
-            recovering: Arc::new(Mutex::new(Recovering::new(ill.remains.clone(), rand::random()))),
+        let host = self.config.host.clone();
+        self.transport.set_running();
+        Some(RecoveryLoop {
+            recovering: Arc::new(Mutex::new(Recovering::new(ill.remains.clone(), host.random()))),
             applied: ill.remains.applied.map_or(LogIndex(0), |(index, _)| index),
             transport: self.transport.clone(),
             staging: Arc::clone(&self.staging),
-            recovery: Arc::clone(&recovery),
+            recovery,
             incoming: Arc::default(),
-            began: Instant::now(),
-        };
-        let begin = waiting.wait(stop);
-        let Some(begin) = begin else { return Ok(None) };
-        recovery.set(Phase::PutsIn(begin.base.0));
-        let options = LogOptions { segment_bytes: self.config.log_segment_bytes, ..self.dir.log_options() };
-        let aside =
-            log::renew(start::file_io(&self.config, &self.dir, &self.dir.log_dir()), options, begin.base, begin.term)?;
+            began: host.now(),
+            logged: host.now(),
+            host,
+        })
+    }
+
+    /// Replaces the log, and the store if necessary, after [`RecoveryLoop::step`] has returned `begin`.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn finish_recovery(&mut self, waiting: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
+        self.transport.pause();
+        waiting.recovery.set(Phase::PutsIn(begin.base.0));
+        let options = self.dir.identity().log_options(self.config.log_segment_bytes);
+        let aside = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
         let mut whole = start::take_up(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
         self.transport.set_last(whole.recovered.last);
         tracing::warn!(
             target: "conclave",
             index = begin.base.0.0,
             own_state = !begin.staged,
-            took_ms = u64::try_from(waiting.began.elapsed().as_millis()).unwrap_or(u64::MAX),
-            folder = %self.dir.log_dir().display(),
+            took_ms = waiting.elapsed_ms(),
+            data_dir = %self.config.data_dir.display(),
             aside = aside.join(","),
             "the member has recovered; what was left of its log stands aside, and can be removed"
         );
         whole.healed = true;
         self.found = Found::Whole(Box::new(whole));
-        Ok(Some(self))
+        Ok(())
     }
 }
 
@@ -288,56 +310,78 @@ pub fn recovered(members: &[Member], me: MemberId, whole: &log::Recovered) -> Ve
     others.map(|to| Message { index: whole.last, ..Message::new(MessageKind::Recovered, me, to, term) }).collect()
 }
 
-/// The wait for the others.
-struct Waiting {
+/// The event loop of a member that is recovering. Raft does not run meanwhile.
+pub struct RecoveryLoop<Io: LogIo> {
     recovering: Arc<Mutex<Recovering>>,
     applied: LogIndex,
     transport: Transport,
-    staging: Arc<Mutex<Staging<RealIo>>>,
+    staging: Arc<Mutex<Staging<Io>>>,
     recovery: Arc<Recovery>,
     incoming: Arc<AtomicUsize>,
+    host: Host,
     began: Instant,
+    /// When progress was last logged.
+    logged: Instant,
 }
 
-impl Waiting {
-    /// None: somebody asked for the end.
-    fn wait(&mut self, stop: &AtomicBool) -> Option<Begin> {
-        let events = Arc::clone(self.transport.events());
+impl<Io: LogIo> RecoveryLoop<Io> {
+    /// Steps until the log can be replaced. Returns `None` if `stop` is set first.
+    fn run(&mut self, stop: &AtomicBool) -> Option<Begin> {
         let mut pipes = self.transport.accepted_pipes()?;
-        self.transport.set_running();
-        let (mut came, mut said) = (Vec::new(), Instant::now());
-        let begin = loop {
-            if stop.load(Acquire) {
-                break None;
-            }
-            let _ = events.take(&mut came, Some(LOOK));
-            let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let progress = {
-                let mut recovering = lock(&self.recovering);
-                let answers = came.drain(..).filter_map(|event| match event {
-                    Event::Message(message) => recovering.hear(now_ms, &message),
-                    // For a raft that does not run.
-                    _ => None,
-                });
-                let mut send: Vec<_> = answers.collect();
-                send.extend(recovering.due(now_ms));
-                self.transport.send(send);
-                recovering.progress(now_ms)
-            };
-            if self.recovery.set(Phase::Asks(progress)) || said.elapsed() >= SAY {
-                said = Instant::now();
-                tracing::warn!(target: "conclave", "{}", self.recovery.text());
-            }
+        let mut begin = None;
+        while begin.is_none() && !stop.load(Acquire) {
             while let Ok(pipe) = pipes.try_recv() {
                 self.receive(pipe);
             }
-            if let Some(begin) = self.begin() {
-                break Some(begin);
-            }
-        };
-        self.transport.pause();
+            begin = self.step(LOOK);
+        }
         self.transport.give_back_pipes(pipes);
         begin
+    }
+
+    /// Handles the messages that arrive within `timeout`, and sends the requests that are due. Returns where the new log
+    /// begins, once the member has everything that it needs.
+    pub fn step(&mut self, timeout: Duration) -> Option<Begin> {
+        let mut events = Vec::new();
+        let _ = self.transport.events().take(&mut events, Some(timeout));
+        let now_ms = self.elapsed_ms();
+        let progress = {
+            let mut recovering = lock(&self.recovering);
+            let answers = events.into_iter().filter_map(|event| match event {
+                Event::Message(message) => recovering.hear(now_ms, &message),
+                // The other events concern Raft.
+                _ => None,
+            });
+            let mut send: Vec<_> = answers.collect();
+            send.extend(recovering.due(now_ms));
+            self.transport.send(send);
+            recovering.progress(now_ms)
+        };
+        if self.recovery.set(Phase::Asks(progress)) || self.host.now() - self.logged >= SAY {
+            self.logged = self.host.now();
+            tracing::warn!(target: "conclave", "{}", self.recovery.text());
+        }
+        self.begin()
+    }
+
+    /// A handler for snapshot frames (see [`Incoming::take`]) that accepts only a snapshot which completes the recovery.
+    pub fn frame_handler(
+        &self,
+    ) -> impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed> + Send + use<Io> {
+        let (staging, recovering, applied) = (Arc::clone(&self.staging), Arc::clone(&self.recovering), self.applied);
+        move |incoming, frame| {
+            incoming.take(&mut lock(&staging), frame, |staging, meta, term| {
+                if lock(&recovering).wants(meta) {
+                    staging.begin(meta, term, applied)
+                } else {
+                    Ok(staging.refuse(Refusal::Busy))
+                }
+            })
+        }
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        u64::try_from((self.host.now() - self.began).as_millis()).unwrap_or(u64::MAX)
     }
 
     fn begin(&self) -> Option<Begin> {
@@ -357,20 +401,10 @@ impl Waiting {
             return;
         }
         self.incoming.fetch_add(1, Relaxed);
-        let (staging, recovering) = (Arc::clone(&self.staging), Arc::clone(&self.recovering));
-        let (incoming, applied) = (Arc::clone(&self.incoming), self.applied);
+        let (handle_frame, incoming) = (self.frame_handler(), Arc::clone(&self.incoming));
         let carried = spawn_behind("archive-in", move || {
-            let begin = |staging: &mut Staging<RealIo>, meta: &_, term| {
-                if lock(&recovering).wants(meta) {
-                    staging.begin(meta, term, applied)
-                } else {
-                    Ok(staging.refuse(Refusal::Busy))
-                }
-            };
-            match receive(&staging, &mut pipe, begin, || false) {
-                Ok(Some(_)) => drop(pipe.send(ToSender::Staged)),
-                Ok(None) => {}
-                Err(failed) => stop_process(failed),
+            if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
+                stop_process(failed);
             }
             incoming.fetch_sub(1, Relaxed);
         });

@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use super::{
@@ -50,6 +50,8 @@ pub(super) struct LogThread<Io: LogIo> {
     pub(super) transport: Transport,
     pub(super) shared: Arc<Shared>,
     pub(super) cut_below: Arc<CutBelow>,
+    /// The last value of `cut_below` that was carried out.
+    pub(super) cut: LogIndex,
 }
 
 impl<Io: LogIo> LogThread<Io> {
@@ -62,20 +64,29 @@ impl<Io: LogIo> LogThread<Io> {
 
     fn work(&mut self) -> Result<(), LogFailed> {
         let mut waiting: Vec<Persist> = Vec::new();
-        let mut cut = LogIndex(0);
-        loop {
-            let idle = self.store.wants_mark().then_some(IDLE);
-            match self.batches.take(&mut waiting, idle.or(Some(Duration::from_secs(1)))) {
-                Taken::Some => self.persist(&mut waiting)?,
-                Taken::Nothing if self.store.wants_mark() => self.store.write_mark()?,
-                Taken::Nothing => {}
-                Taken::Closed => return self.store.write_mark(),
-            }
-            if self.cut_below.get() > cut {
-                cut = self.cut_below.get();
-                self.store.cut_below(cut)?;
-            }
+        while self.batches.take(&mut waiting, Some(self.idle_timeout())) != Taken::Closed {
+            self.step(&mut waiting)?;
         }
+        self.store.write_mark()
+    }
+
+    /// How long to wait for a batch before stepping without one.
+    fn idle_timeout(&self) -> Duration {
+        if self.store.wants_mark() { IDLE } else { Duration::from_secs(1) }
+    }
+
+    /// Syncs the batches, or writes the sync watermark if there are none. Then truncates the log if that is due.
+    pub(super) fn step(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
+        if !waiting.is_empty() {
+            self.persist(waiting)?;
+        } else if self.store.wants_mark() {
+            self.store.write_mark()?;
+        }
+        if self.cut_below.get() > self.cut {
+            self.cut = self.cut_below.get();
+            self.store.cut_below(self.cut)?;
+        }
+        Ok(())
     }
 
     fn persist(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
@@ -86,9 +97,9 @@ impl<Io: LogIo> LogThread<Io> {
             all.held.merge(later.held);
         }
         let bytes: usize = all.batch.entries.iter().map(|entry| entry.data.len()).sum();
-        let began = Instant::now();
+        let began = self.shared.host.now();
         let persisted: Persisted = self.store.persist(&all.batch)?;
-        self.shared.stats.log_syncs.record(began.elapsed());
+        self.shared.stats.log_syncs.record(self.shared.host.now() - began);
         Stats::add(&self.shared.stats.log_entries, all.batch.entries.len() as u64);
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
         self.transport.set_last(persisted.last_index());

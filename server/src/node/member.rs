@@ -1,7 +1,6 @@
-//! Putting a member together from its parts, and taking it down in order.
+//! Assembles the stages of a member's event loop, gives each a thread, and stops them in order.
 
 use std::{
-    path::PathBuf,
     sync::{Arc, Mutex},
     thread::JoinHandle,
     time::{Duration, Instant},
@@ -9,36 +8,35 @@ use std::{
 
 use super::{
     apply_thread::ApplyThread,
-    archives::Outgoing,
+    archives::{ArchiveDoor, Outgoing},
+    carry,
     chores::Chores,
-    compactor::AutoCompaction,
     compare::Comparing,
-    core::{FeedConfig, Fetch, RaftStart},
-    drive::{Driver, DriverConfig, Elections},
+    core::{Fetch, RaftStart},
+    drive::{Driver, DriverConfig},
     feeder::Feeder,
     handle::{Handle, Limits, ReadLog},
-    history::HistoryPace,
-    integrity::Care,
     keeper::Keeper,
-    log::{LogIo, LogReader, LogStore},
+    log::{LogIo, LogStore, RealIo},
     log_thread::{CutBelow, LogThread},
     publish::Publisher,
     queue::Queue,
     raft_thread::{Clock, Event, RaftThread},
-    reclaim::{KeepLog, Reclaim},
+    reclaim::Reclaim,
     scrub,
     shared::{Identity, Shared, Sorted},
     space::{Ballast, SpaceWatch},
     staging::Staging,
+    start::NodeConfig,
     thread::spawn,
     transport::Transport,
-    watch_thread,
+    watch_thread::WatchThread,
 };
 use crate::{
     auth::Tokens,
     engine::Engine,
     error::Error,
-    state::{LEVEL, State},
+    state::State,
     types::LogIndex,
     watch::{HubOptions, Inbox},
 };
@@ -69,28 +67,28 @@ pub(super) struct Parts<Io: LogIo> {
     pub(super) log: LogStore<Io>,
     pub(super) staging: Arc<Mutex<Staging<Io>>>,
     pub(super) transport: Transport,
-    pub(super) watch: HubOptions,
-    pub(super) keep_log: KeepLog,
-    pub(super) history_pace: HistoryPace,
-    pub(super) care: Care,
-    /// On the disk whose room is watched.
-    pub(super) folder: PathBuf,
-    pub(super) ballast: Option<Ballast>,
-    pub(super) name: String,
-    pub(super) client_urls: Vec<String>,
-    pub(super) heartbeat_ms: u64,
-    pub(super) election_ms: u64,
-    pub(super) max_request_bytes: usize,
-    pub(super) max_writes: usize,
-    pub(super) quota_bytes: Option<u64>,
-    pub(super) auto_compaction: Option<AutoCompaction>,
-    /// None yet; and where the log ended at the start.
-    pub(super) tokens: (Tokens, LogIndex),
-    pub(super) downgrade_check_ms: u64,
-    pub(super) slow_apply_ms: u64,
-    pub(super) elections: Elections,
-    /// Decides the election timeouts.
-    pub(super) seed: u64,
+    pub(super) config: NodeConfig,
+}
+
+/// A member's event loop: stages that are connected by queues and have not run yet.
+///
+/// A stage's `step` never waits for input. The server gives each stage a thread that waits and steps; the simulator
+/// steps them in an order of its choice ([`super::Stepped`]).
+pub struct Replica<Io: LogIo> {
+    pub(super) raft: RaftThread<Io>,
+    pub(super) log: LogThread<Io>,
+    pub(super) apply: ApplyThread<Io>,
+    pub(super) watch: WatchThread,
+    pub(super) reclaim: Reclaim<Io>,
+    pub(super) feeder: Feeder<Io>,
+    pub(super) snapshots: Arc<ArchiveDoor<Io>>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) engine: Engine,
+    pub(super) read_log: ReadLog,
+    pub(super) limits: Limits,
+    /// The store must not be read until this entry is applied, because a crash left it half applied.
+    pub(super) consistent_from: LogIndex,
+    config: NodeConfig,
 }
 
 /// A member that runs. Dropping it without [`Running::stop`] leaves its threads running until the process ends.
@@ -109,44 +107,62 @@ pub(super) struct Running {
     space: JoinHandle<()>,
     scrub: scrub::Scrubbing,
     applies: Arc<Queue<super::apply_thread::ApplyItem>>,
-    pub(super) carrier: Arc<Queue<Outgoing>>,
+    carrier: Arc<Queue<Outgoing>>,
+    /// The threads that transfer snapshots hold only weak references.
+    _snapshots: Arc<ArchiveDoor>,
     feeder: Arc<Queue<Fetch>>,
 }
 
-fn driver_config<Io: LogIo>(parts: &Parts<Io>, proposal_timeout_ms: u64) -> DriverConfig {
+fn driver_config(config: &NodeConfig, identity: Identity, proposal_timeout_ms: u64) -> DriverConfig {
     DriverConfig {
-        member: parts.identity.member,
-        boot: parts.identity.boot,
-        heartbeat_ms: parts.heartbeat_ms,
-        election_ms: parts.election_ms,
+        member: identity.member,
+        boot: identity.boot,
+        heartbeat_ms: config.heartbeat_ms,
+        election_ms: config.election_ms,
         proposal_timeout_ms,
-        feed: FeedConfig::default(),
-        elections: parts.elections,
-        seed: parts.seed,
+        feed: config.host.feed,
+        elections: config.elections,
+        seed: config.host.random(),
     }
 }
 
-fn limits<Io: LogIo>(parts: &Parts<Io>) -> Limits {
+fn limits(config: &NodeConfig) -> Limits {
     // etcd's request timeout: 5 s for the disk, and two elections.
-    let proposal_timeout_ms = 5_000 + 2 * parts.election_ms;
-    Limits { max_request_bytes: parts.max_request_bytes, proposal_timeout_ms, election_ms: parts.election_ms }
+    let proposal_timeout_ms = 5_000 + 2 * config.election_ms;
+    Limits { max_request_bytes: config.max_request_bytes, proposal_timeout_ms, election_ms: config.election_ms }
 }
 
-/// Starts the threads.
-pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
-    let (limits, reader) = (limits(&parts), parts.log.reader());
-    let driver = Driver::new(driver_config(&parts, limits.proposal_timeout_ms), &parts.start, reader.clone())?;
+fn hub_options(config: &NodeConfig, identity: Identity) -> HubOptions {
+    let defaults = HubOptions::new(identity.cluster, identity.member);
+    HubOptions {
+        progress_interval_ms: config.watch_progress_interval_ms,
+        max_watchers: config.max_watchers,
+        catch_up_bytes: defaults.catch_up_bytes.min(config.host.watch_buffer_bytes),
+        ring_bytes: defaults.ring_bytes.min(config.host.watch_buffer_bytes),
+        ..defaults
+    }
+}
 
-    let (inbox, keeper) = (Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES)), Keeper::new(parts.election_ms));
-    let transport = parts.transport;
+fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
+    let config = &parts.config;
+    let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
+    let (keeper, bounds) = (Keeper::new(config.election_ms), (config.quota_bytes, config.max_writes));
+    let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
+    Shared::new(parts.identity, parts.state.published(), inbox, keeper, &parts.transport, bounds, tokens)
+        .with_host(config.host.clone())
+}
+
+/// Builds the stages and connects them.
+pub(super) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, String> {
+    let shared = Arc::new(shared(&parts));
+    let Parts { identity, start, state, engine, log, staging, transport, config } = parts;
+    let (limits, reader, host) = (limits(&config), log.reader(), &config.host);
+    let driver = Driver::new(driver_config(&config, identity, limits.proposal_timeout_ms), &start, reader.clone())?;
+    let publisher = Publisher::new(identity.member, config.name.clone(), config.client_urls.clone());
+    let chores = Chores::new(identity.member, host.level, publisher, config.auto_compaction, config.downgrade_check_ms);
     let events = Arc::clone(transport.events());
-    let (published, bounds) = (parts.state.published(), (parts.quota_bytes, parts.max_writes));
-    let shared = Arc::new(Shared::new(parts.identity, published, inbox, keeper, &transport, bounds, parts.tokens));
-    let publisher = Publisher::new(parts.identity.member, parts.name, parts.client_urls);
-    let chores = Chores::new(parts.identity.member, LEVEL, publisher, parts.auto_compaction, parts.downgrade_check_ms);
-    let (applies, batches) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
+    let (applies, batches, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()), Arc::new(Queue::new()));
     let cut_below = Arc::new(CutBelow::default());
-    let (carrier, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
     transport.set_running();
 
     let raft = RaftThread {
@@ -156,65 +172,72 @@ pub(super) fn run<Io: LogIo>(parts: Parts<Io>) -> Result<Running, String> {
         log: Arc::clone(&batches),
         apply: Arc::clone(&applies),
         transport: transport.clone(),
-        carrier: Arc::clone(&carrier),
+        carrier: Arc::new(Queue::new()),
         chores,
-        comparing: Comparing::new(parts.identity.member),
-        heals: parts.care.heals,
+        comparing: Comparing::new(identity.member),
+        heals: config.care.heals,
         feeder: Arc::clone(&fetches),
         sorted: Sorted::default(),
-        clock: Clock::new(parts.start.applied, parts.heartbeat_ms, parts.election_ms),
+        clock: Clock::new(host.now(), start.applied, config.heartbeat_ms, config.election_ms),
     };
     let log = LogThread {
-        store: parts.log,
+        store: log,
         batches,
         raft: Arc::clone(&events),
         apply: Arc::clone(&applies),
-        transport: transport.clone(),
+        transport,
         shared: Arc::clone(&shared),
         cut_below: Arc::clone(&cut_below),
+        cut: LogIndex(0),
     };
-    let apply =
-        ApplyThread::new(parts.state, parts.staging, Arc::clone(&shared), Arc::clone(&applies), parts.slow_apply_ms);
-    feed(&reader, &fetches, &events)?;
-    let (keep, pace) = (parts.keep_log, parts.history_pace);
-    let reclaim = Reclaim::new(Arc::clone(&shared), parts.engine.clone(), reader.clone(), cut_below, keep, pace);
-    let space = SpaceWatch::begun(parts.folder, parts.ballast, Arc::clone(&shared.space));
-    let scrub = scrub::start(Arc::clone(&shared), parts.engine.scrub(), reader.clone(), parts.care.scrub, parts.seed);
-    let (watched, options) = (Arc::clone(&shared), parts.watch);
-
-    Ok(Running {
-        apply: spawn("apply", move || apply.run()).map_err(failed)?,
-        watch: spawn("watch", move || watch_thread::run(&watched, options)).map_err(failed)?,
-        reclaim: spawn("reclaim", move || reclaim.run()).map_err(failed)?,
-        space: spawn("space", move || space.run()).map_err(failed)?,
-        log: spawn("log", move || log.run()).map_err(failed)?,
-        raft: spawn("raft", move || raft.run()).map_err(failed)?,
-        scrub: scrub.map_err(failed)?,
-        shared,
-        transport,
-        events,
-        engine: parts.engine,
+    let (keep, pace) = (config.keep_log, config.history_pace);
+    Ok(Replica {
+        raft,
+        log,
+        consistent_from: state.unfinished().unwrap_or_default(),
+        apply: ApplyThread::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
+        watch: WatchThread::new(Arc::clone(&shared), hub_options(&config, identity)),
+        reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), cut_below, keep, pace),
+        feeder: Feeder { reader: reader.clone(), fetches, raft: Arc::clone(&events) },
+        snapshots: Arc::new(ArchiveDoor::new(staging, Arc::clone(&shared), events)),
         read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
+        shared,
+        engine,
         limits,
-        applies,
-        carrier,
-        feeder: fetches,
+        config,
     })
 }
 
-fn failed(error: std::io::Error) -> String {
-    format!("a thread cannot be started: {error}")
-}
-
-/// Starts the thread that reads for followers. It ends with its queue, and is not waited for: what it reads is for a raft
-/// that is gone then.
-fn feed<Io: LogIo>(
-    reader: &LogReader<Io>,
-    fetches: &Arc<Queue<Fetch>>,
-    raft: &Arc<Queue<Event>>,
-) -> Result<(), String> {
-    let feeder = Feeder { reader: reader.clone(), fetches: Arc::clone(fetches), raft: Arc::clone(raft) };
-    spawn("feeder", move || feeder.run()).map(drop).map_err(failed)
+/// Starts the threads. Returns when the store is consistent.
+pub(super) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
+    let Replica { raft, log, apply, watch, reclaim, feeder, shared, engine, config, .. } = replica;
+    let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
+    let space = SpaceWatch::begun(config.data_dir, ballast, Arc::clone(&shared.space));
+    let (reader, seed) = (feeder.reader.clone(), config.host.random());
+    // Never joined: it ends with its queue, and by then Raft needs no more entries.
+    spawn("feeder", move || feeder.run())?;
+    let running = Running {
+        transport: raft.transport.clone(),
+        events: Arc::clone(&raft.events),
+        applies: Arc::clone(&raft.apply),
+        carrier: Arc::clone(&raft.carrier),
+        feeder: Arc::clone(&raft.feeder),
+        scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.care.scrub, seed)?,
+        apply: spawn("apply", move || apply.run())?,
+        watch: spawn("watch", move || watch.run())?,
+        reclaim: spawn("reclaim", move || reclaim.run())?,
+        space: spawn("space", move || space.run())?,
+        log: spawn("log", move || log.run())?,
+        raft: spawn("raft", move || raft.run())?,
+        shared,
+        engine,
+        read_log: replica.read_log,
+        limits: replica.limits,
+        _snapshots: Arc::clone(&replica.snapshots),
+    };
+    running.wait_applied(replica.consistent_from);
+    carry::start(&replica.snapshots, &running.carrier, &running.transport)?;
+    Ok(running)
 }
 
 impl Running {
@@ -224,7 +247,7 @@ impl Running {
     }
 
     /// Comes back once the entry is applied. Only for one that is committed and in the log.
-    pub(super) fn wait_applied(&self, index: LogIndex) {
+    fn wait_applied(&self, index: LogIndex) {
         while self.shared.applied() < index {
             std::thread::park_timeout(DRAIN_LOOK);
         }

@@ -5,6 +5,9 @@
 //! pure; here they meet threads, clocks and disks.
 //!
 //! # Threads
+//! The first six threads each run one stage of a [`Replica`]: they wait for input and call its `step`. The simulator steps
+//! the same stages through [`Stepped`], with its own [`Host`] and [`Volume`].
+//!
 //! | thread | owns | blocks on |
 //! |---|---|---|
 //! | raft | [`Driver`]: all of raft | its queue, until the next tick |
@@ -100,6 +103,7 @@ mod install;
 mod space;
 mod staging;
 
+mod host;
 mod mailbox;
 mod pace;
 mod pipe;
@@ -143,6 +147,8 @@ mod member;
 mod recovery;
 mod refusal;
 mod start;
+mod stepped;
+mod volume;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod tests;
@@ -170,14 +176,16 @@ pub use self::{
     first::First,
     halted::Halted,
     handle::Handle,
-    heal::{Recovery, recovered},
+    heal::{Recovery, RecoveryLoop, recovered},
     history::HistoryPace,
+    host::{Host, Simulator},
     install::{Install, InstallFailed},
     integrity::Care,
     joining::{Claim, Claims, JoinAnswer, JoinAsk, Judged, LetIn},
     keeper::Keeper,
     lease_desk::{Asked, LeaseDesk, Told},
     mailbox::{Load, Ticket},
+    member::Replica,
     message::{
         Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, PEER_PROTOCOL, Recover,
         RecoverState,
@@ -185,7 +193,7 @@ pub use self::{
     pace::{Pace, TURN_BYTES},
     pipe::{Giving, Pipe, Taking, pipe},
     publish::Publisher,
-    reclaim::{KeepLog, Needed, give_back, give_back_among},
+    reclaim::{KeepLog, Needed, give_back},
     recovering::{Begin, Progress, Recovering, Remains},
     recovery::{Mismatch, StateFacts, fit, install_due, may_bootstrap},
     refusal::{EXIT_IDENTITY, EXIT_REMOVED, StartError},
@@ -195,8 +203,10 @@ pub use self::{
     staging::{Session, Staging, StagingFailed},
     start::{InitialMember, Mode, Node, NodeConfig, Opening, Prepared},
     stats::{BUCKETS_US, Histogram, ROUND_TRIPS_US, Stats, Traffic},
+    stepped::{Queued, Stepped},
     thread::{EXIT_STATE, give_way, spawn},
     transport::{Lane, Outbox, Transport},
+    volume::{Area, Mounted, Volume},
 };
 
 /// What a proposal came to.

@@ -95,6 +95,16 @@ impl<T> Queue<T> {
         Some(step)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.lock().items.len()
+    }
+
+    /// Takes the oldest items, at most `count`, without waiting.
+    pub(super) fn take_first(&self, count: usize) -> Vec<T> {
+        let items = &mut self.lock().items;
+        items.drain(..count.min(items.len())).collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.lock().items.is_empty()
     }

@@ -19,7 +19,6 @@ use super::{
     compare::Comparing,
     core::Fetch,
     drive::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
-    encode,
     keeper::Keeper,
     lease_desk::Told,
     log::{LogEntry, LogIo, Persisted},
@@ -32,6 +31,7 @@ use super::{
     transport::Transport,
 };
 use conclave_proto::conclave::raft::v1::command::Kind;
+use prost::Message as _;
 use tokio::sync::oneshot;
 
 use crate::{
@@ -140,10 +140,10 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub(super) fn new(applied: LogIndex, heartbeat_ms: u64, election_ms: u64) -> Self {
+    pub(super) fn new(now: Instant, applied: LogIndex, heartbeat_ms: u64, election_ms: u64) -> Self {
         Self {
-            next_tick: Instant::now() + Duration::from_millis(TICK_MS),
-            wakes: Instant::now(),
+            next_tick: now + Duration::from_millis(TICK_MS),
+            wakes: now,
             next_look_ms: 0,
             next_sweep_ms: 0,
             next_refused_log_ms: 0,
@@ -157,8 +157,7 @@ impl Clock {
     }
 
     /// Ticks that are due.
-    fn ticks(&mut self) -> u64 {
-        let now = Instant::now();
+    fn ticks(&mut self, now: Instant) -> u64 {
         let tick = Duration::from_millis(TICK_MS);
         let mut ticks = 0;
         while self.next_tick <= now && ticks < self.max_ticks {
@@ -189,13 +188,17 @@ impl<Io: LogIo> RaftThread<Io> {
         queue.allow(&raft);
         let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
         while queue.take(&mut events, Some(wait)) != Taken::Closed {
-            let mut raft = lock(&raft);
-            let again = raft.step(&mut events, true);
-            let clock = &mut raft.clock;
-            clock.wakes = again.map_or(clock.next_tick, |again| again.min(clock.next_tick));
-            wait = clock.wakes.saturating_duration_since(Instant::now());
+            wait = lock(&raft).step_with_timers(&mut events);
         }
         lock(&raft).log.close();
+    }
+
+    /// Handles the events and all due timers. Returns the time until the next step is due even without events.
+    pub(super) fn step_with_timers(&mut self, events: &mut Vec<Event>) -> Duration {
+        let again = self.step(events, true);
+        let clock = &mut self.clock;
+        clock.wakes = again.map_or(clock.next_tick, |again| again.min(clock.next_tick));
+        clock.wakes.saturating_duration_since(self.shared.host.now())
     }
 
     /// Drives raft once. `periodic`: with what is due by the clock, which is left to this thread, for it may read the store.
@@ -219,6 +222,9 @@ impl<Io: LogIo> RaftThread<Io> {
             inputs.push(Input::Applied(applied));
         }
         let mut effects = self.driver.drive(now_ms, inputs);
+        if let Some(simulator) = &self.shared.host.simulator {
+            simulator.raft_stepped(&effects);
+        }
         let again_ms = if effects.more { Some(now_ms) } else { effects.again_ms };
         self.carry_out_archives(now_ms, &mut effects);
         self.carry_out(now_ms, effects);
@@ -259,7 +265,7 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     fn periodic(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let ticks = self.clock.ticks();
+        let ticks = self.clock.ticks(self.shared.host.now());
         if ticks == 0 {
             return;
         }
@@ -293,14 +299,14 @@ impl<Io: LogIo> RaftThread<Io> {
                 Stats::add(&self.shared.stats.leases_expired, expired.leases.len() as u64);
             }
         }
-        let encode = |command| encode::encode(self.shared.identity, Ticket(0), term, Default::default(), command);
+        let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
         inputs.push(Input::ProposeAsLeader(due.into_iter().map(encode).collect()));
     }
 
     /// What the member proposes itself: its chores.
     fn own_proposals(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let term = self.driver.standing().term;
-        let encode = |command| encode::encode(self.shared.identity, Ticket(0), term, Default::default(), command);
+        let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
         let published = &self.shared.published;
         let leading = self.driver.standing().leading;
         let decided = self.chores.of_leader(now_ms, published, leading);

@@ -21,7 +21,6 @@ use std::{
 };
 
 use super::{
-    archives::Archives,
     history::{GivingBack, HistoryPace},
     log::{LogIo, LogOptions, LogReader},
     log_thread::CutBelow,
@@ -105,43 +104,52 @@ impl<Io: LogIo> Reclaim<Io> {
 
     /// Runs until it is told to stop.
     pub(super) fn run(mut self) {
-        // A crash may have come between a flush and the dropping that follows it.
-        self.after_flush();
+        self.resume();
         loop {
-            let history = self.history.wait(Instant::now()).unwrap_or(LOOK);
+            let history = self.history.wait(self.shared.host.now()).unwrap_or(LOOK);
             let wait = if self.squeeze.under_way.is_some() { Duration::ZERO } else { history.min(LOOK) };
-            let nudge = self.shared.reclaim.wait(wait, self.compacted, self.squeeze.asked);
-            if nudge.stop {
+            if self.shared.reclaim.wait(wait, self.compacted, self.squeeze.asked).stop {
                 return;
             }
-            self.squeeze.asked = nudge.asked;
-            if nudge.compacted != self.compacted {
-                self.compacted = nudge.compacted;
-                self.squeeze.compacted = true;
-                self.pending_since.get_or_insert_with(Instant::now);
-            }
-            let (flushed, _) = State::persisted(&self.engine);
-            let compaction_due = self.pending_since.is_some_and(|since| since.elapsed() >= AFTER_COMPACTION);
-            let scarce = self.shared.space.is_scarce();
-            // Once: it lets the log be cut, and what is flushed then is what a later flush need not find room for.
-            let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
-            let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
-            let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
-            let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
-            let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
-            if compaction_due || scarce_now || room_wanted || log_is_long || unflushed >= self.keep.flush_entries {
-                self.pending_since = None;
-                let began = Instant::now();
-                self.engine.flush();
-                self.shared.stats.flushes.record(began.elapsed());
-            }
-            // The engine flushes by itself too, when its buffers are full.
-            self.after_flush();
-            let hurry = self.was_scarce || self.shared.quota.is_tight();
-            self.history.step(&self.engine, Instant::now(), hurry);
-            self.squeeze();
-            self.shared.quota.set_measured(self.engine.on_disk());
+            self.step();
         }
+    }
+
+    /// Drops the history and the log that the previous process flushed but did not get to drop.
+    pub(super) fn resume(&mut self) {
+        self.after_flush();
+    }
+
+    /// Flushes if that is due, and does one bounded part of the remaining work.
+    pub(super) fn step(&mut self) {
+        let (nudge, now) = (self.shared.reclaim.read(), self.shared.host.now());
+        self.squeeze.asked = nudge.asked;
+        if nudge.compacted != self.compacted {
+            self.compacted = nudge.compacted;
+            self.squeeze.compacted = true;
+            self.pending_since.get_or_insert(now);
+        }
+        let (flushed, _) = State::persisted(&self.engine);
+        let compaction_due = self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
+        let scarce = self.shared.space.is_scarce();
+        // Once: it lets the log be cut, and what is flushed then is what a later flush need not find room for.
+        let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
+        let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
+        let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
+        let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
+        let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
+        if compaction_due || scarce_now || room_wanted || log_is_long || unflushed >= self.keep.flush_entries {
+            self.pending_since = None;
+            let began = self.shared.host.now();
+            self.engine.flush();
+            self.shared.stats.flushes.record(self.shared.host.now() - began);
+        }
+        let hurry = self.was_scarce || self.shared.quota.is_tight();
+        self.history.step(&self.engine, self.shared.host.now(), hurry);
+        // The engine flushes by itself too, when its buffers are full.
+        self.after_flush();
+        self.squeeze();
+        self.shared.quota.set_measured(self.engine.on_disk());
     }
 
     /// Begins, or does the next piece.
@@ -175,12 +183,13 @@ impl<Io: LogIo> Reclaim<Io> {
 
     fn after_flush(&mut self) {
         let keep = if self.was_scarce { self.keep.on_a_full_disk() } else { self.keep };
-        let follower = self.shared.needed_from();
-        let bytes_from = |index| self.reader.bytes_from(index);
         let archives = &self.shared.archives;
         let rest = |floor| self.history.dropped(&self.engine, floor);
-        let cut = give_back_among(&self.engine, archives, follower, &keep, bytes_from, &mut self.dropped, rest);
-        self.cut_below.set(cut);
+        let flushed = drop_history(&self.engine, &|compacted| archives.floor(compacted), &mut self.dropped, rest);
+        let needed = Needed { follower: self.shared.needed_from(), archive: archives.lowest() };
+        let bytes_from = |index| self.reader.bytes_from(index);
+        archives.press(keep.is_pressing(flushed, needed.archive, bytes_from));
+        self.cut_below.set(keep.from(flushed, needed, bytes_from));
     }
 }
 
@@ -189,24 +198,6 @@ impl<Io: LogIo> Reclaim<Io> {
 pub fn give_back(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
     let flushed = drop_history(engine, &|compacted| compacted, dropped, |floor| engine.rewrite_history(floor));
     LogIndex(flushed.0.saturating_sub(keep_entries))
-}
-
-/// As [`give_back`], among members that follow this one: what open archives and followers need stays. `follower`: the
-/// oldest entry that one needs which is alive; `bytes_from`: of the log, as [`KeepLog::from`] wants it; `rest`: what becomes of
-/// history below a revision that whole files did not take along.
-pub fn give_back_among(
-    engine: &Engine,
-    archives: &Archives,
-    follower: Option<LogIndex>,
-    keep: &KeepLog,
-    bytes_from: impl Fn(LogIndex) -> u64,
-    dropped: &mut Revision,
-    rest: impl FnOnce(Revision),
-) -> LogIndex {
-    let flushed = drop_history(engine, &|compacted| archives.floor(compacted), dropped, rest);
-    let needed = Needed { follower, archive: archives.lowest() };
-    archives.press(keep.is_pressing(flushed, needed.archive, &bytes_from));
-    keep.from(flushed, needed, &bytes_from)
 }
 
 /// Returns what is flushed. `floor` says how much may go of what is compacted.

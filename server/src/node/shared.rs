@@ -11,6 +11,8 @@ use std::{
     time::Instant,
 };
 
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{Entry, command};
 use tokio::sync::watch;
 
 use super::{
@@ -19,6 +21,8 @@ use super::{
     archives::Archives,
     core::Standing,
     drive::ConfirmedReads,
+    encode,
+    host::Host,
     integrity::Findings,
     keeper::Keeper,
     lateness::{LeaderTimes, why_late},
@@ -81,6 +85,7 @@ pub(super) struct Shared {
     needed_from: AtomicU64,
     /// Where a backup asked for the log last, and when.
     shipped: Mutex<Option<(LogIndex, u64)>>,
+    pub(super) host: Host,
     started: Instant,
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
     /// Confirmed reads whose index is not applied yet.
@@ -139,6 +144,7 @@ impl Shared {
             tokens_above,
             needed_from: AtomicU64::new(0),
             shipped: Mutex::default(),
+            host: Host::default(),
             started: Instant::now(),
             mailboxes: RwLock::default(),
             read_waits: Mutex::default(),
@@ -163,6 +169,18 @@ impl Shared {
         }
     }
 
+    pub(super) fn with_host(self, host: Host) -> Self {
+        let archives = Arc::new(Archives::in_chunks_of(host.snapshot_chunk_bytes));
+        Self { started: host.now(), archives, host, ..self }
+    }
+
+    /// A timestamped entry that this member proposes. It has no ticket yet.
+    pub(super) fn entry(&self, term: Term, idempotency: Bytes, command: command::Kind) -> Entry {
+        let mut entry = encode::entry(self.identity, Ticket(0), term, idempotency, command);
+        entry.header.get_or_insert_default().wall_clock_ms = self.host.wall_clock_ms();
+        entry
+    }
+
     /// From the apply thread, before the token is answered.
     pub(super) fn add_token(&self, issued: Issued) {
         if issued.index > self.tokens_above {
@@ -179,7 +197,7 @@ impl Shared {
 
     /// Milliseconds since this member started; never goes back.
     pub(super) fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).expect("a member runs less than 584 million years")
+        u64::try_from((self.host.now() - self.started).as_millis()).expect("a member runs less than 584 million years")
     }
 
     /// When [`Shared::now_ms`] comes to this.
@@ -432,6 +450,10 @@ pub(super) struct Nudge {
 impl Nudges {
     fn lock(&self) -> MutexGuard<'_, Nudge> {
         lock(&self.state)
+    }
+
+    pub(super) fn read(&self) -> Nudge {
+        *self.lock()
     }
 
     pub(super) fn compacted(&self, revision: Revision) {

@@ -1,45 +1,47 @@
-//! From a configuration to a running member.
+//! Start-up: [`Opening`] (directory locked), [`Prepared`] (log and store open), [`Replica`] (ready to run).
+//!
+//! These steps are generic over the [`Volume`], so the simulator runs them too. [`Node`] adds the real data directory
+//! and the threads.
 
 use std::{
     collections::BTreeMap,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use super::{
     Care, Handle, Stats, Status,
-    archives::ArchiveDoor,
-    carry,
     compactor::AutoCompaction,
     core,
-    datadir::{DataDir, FreshDir, Identity as Stored, KnownPeers, Opened, noted_members},
+    datadir::{DataDir, Identity as Stored, KnownPeers, Opened, noted_members},
     drive::Elections,
     first::first_members,
     heal::{self, Ill},
     history::HistoryPace,
+    host::Host,
     install::Install,
     joining::{Claim, LetIn},
-    log::{LogOptions, LogStore, RealIo, Recovered},
+    log::{LogIo, LogOptions, LogStore, Recovered},
     mailbox::MAX_IN_FLIGHT,
-    member::{self, Parts, Running},
+    member::{self, Parts, Replica, Running},
     reclaim::KeepLog,
     recovery::{self, StateFacts},
     refusal::StartError,
     roster::Roster,
     shared::Identity,
-    space::{self, Ballast},
     staging::Staging,
     transport::Transport,
+    volume::{Area, Mounted, Volume},
 };
 use crate::{
-    auth::Tokens,
     engine::{Engine, EngineOptions},
     members::{self, Member},
-    state::{LEVEL, State},
+    mutants::{self, Mutant},
+    state::State,
     types::{ClusterId, LogIndex, MemberId},
     version,
-    watch::{HubOptions, MaxWatchers},
+    watch::MaxWatchers,
 };
 
 /// A member of the cluster as it is first made.
@@ -85,6 +87,7 @@ pub struct NodeConfig {
     pub token: String,
     /// What the cluster told a newcomer when it let it in; see [`Opening::let_in`].
     pub let_in: Option<LetIn>,
+    pub host: Host,
     pub engine: EngineOptions,
     pub log_segment_bytes: u64,
     /// Holds room on the disk back, for when it is full.
@@ -126,6 +129,7 @@ impl NodeConfig {
             initial: Ok(vec![this]),
             token: "etcd-cluster".to_owned(),
             let_in: None,
+            host: Host::default(),
             engine,
             log_segment_bytes: LogOptions::SEGMENT_BYTES,
             hold_ballast: false,
@@ -152,34 +156,32 @@ impl NodeConfig {
 /// crash, and loses nothing that was promised.
 pub struct Node {
     running: Running,
-    /// Kept for the threads that carry archives.
-    _door: Arc<ArchiveDoor>,
     /// Holds the lock of the data folder.
     dir: DataDir,
 }
 
 /// A member whose disk is open and whose raft does not run yet. It can say who it is, and nothing it says promises
 /// anything: what `peer` needs to ask the other members whether this one may start.
-pub struct Prepared {
+pub struct Prepared<V: Volume = DataDir> {
     pub(super) config: NodeConfig,
-    pub(super) dir: DataDir,
+    pub(super) dir: V,
     engine: Engine,
     pub(super) state: State,
-    pub(super) staging: Arc<Mutex<Staging<RealIo>>>,
-    pub(super) found: Found,
+    pub(super) staging: Arc<Mutex<Staging<V::Io>>>,
+    pub(super) found: Found<V::Io>,
     pub(super) transport: Transport,
 }
 
 /// What the disk held.
-pub(super) enum Found {
-    Whole(Box<Whole>),
+pub(super) enum Found<Io: LogIo> {
+    Whole(Box<Whole<Io>>),
     /// Other members have to help first ([`Prepared::recover`]).
     Ill(Box<Ill>),
 }
 
 /// Log and state that fit together.
-pub(super) struct Whole {
-    pub(super) log: LogStore<RealIo>,
+pub(super) struct Whole<Io: LogIo> {
+    pub(super) log: LogStore<Io>,
     pub(super) recovered: Recovered,
     /// The members of the cluster as it is first made; none if the member has state already.
     first: Option<Vec<Member>>,
@@ -188,21 +190,35 @@ pub(super) struct Whole {
 }
 
 /// A data folder that was found and locked, and nothing more.
-pub struct Opening {
+pub struct Opening<V: Volume = DataDir> {
     config: NodeConfig,
-    folder: Folder,
+    folder: Mounted<V>,
 }
 
-enum Folder {
-    Fresh(FreshDir),
-    Member(DataDir),
-}
+impl<V: Volume> Opening<V> {
+    /// Checks the directory against the configured mode. An empty directory of an initial member gets its identity.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn new(config: NodeConfig, folder: Mounted<V>) -> Result<Self, StartError> {
+        match (&folder, &config.mode) {
+            (Mounted::Member(dir), _) => expected(&config, dir.identity())?,
+            (Mounted::Empty(_), Mode::Join) => {}
+            (Mounted::Empty(_), &Mode::Resume { on_nothing, .. }) => {
+                return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
+            }
+            (Mounted::Empty(_), Mode::Found | Mode::FoundThis) => {
+                let first = first_members(&config, None)?;
+                return Self { config, folder }.found(first.cluster(), first.this);
+            }
+        }
+        Ok(Self { config, folder })
+    }
 
-impl Opening {
     /// Of a member's folder that somebody else found and locked.
     #[must_use]
-    pub fn of(dir: DataDir, config: NodeConfig) -> Self {
-        Self { config, folder: Folder::Member(dir) }
+    pub fn of(dir: V, config: NodeConfig) -> Self {
+        Self { config, folder: Mounted::Member(dir) }
     }
 
     /// What to ask a member of the cluster before this folder may be used; none if nothing has to be asked.
@@ -210,8 +226,8 @@ impl Opening {
     pub fn claim(&self) -> Option<Claim> {
         match &self.folder {
             _ if self.config.mode != Mode::Join => None,
-            Folder::Fresh(_) => Some(Claim::Unknown),
-            Folder::Member(dir) => {
+            Mounted::Empty(_) => Some(Claim::Unknown),
+            Mounted::Member(dir) => {
                 let Stored { cluster, member, incarnation, initialised, ref origin, .. } = *dir.identity();
                 // A restored one is not let in, it begins with the others that were restored.
                 (!initialised && origin.is_none()).then_some(Claim::Known { cluster, member, incarnation })
@@ -224,9 +240,9 @@ impl Opening {
     /// # Errors
     /// If its files cannot be written.
     pub fn found(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
-        let Folder::Fresh(fresh) = self.folder else { return Ok(self) };
-        let dir = fresh.found(Stored::new(cluster, member, rand::random()))?;
-        Ok(Self { folder: Folder::Member(dir), ..self })
+        let Mounted::Empty(fresh) = self.folder else { return Ok(self) };
+        let dir = V::create(fresh, Stored::new(cluster, member, self.config.host.random()))?;
+        Ok(Self { folder: Mounted::Member(dir), ..self })
     }
 
     /// The cluster let this folder in.
@@ -240,18 +256,18 @@ impl Opening {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn prepare(self) -> Result<Prepared, StartError> {
+    pub fn prepare(self) -> Result<Prepared<V>, StartError> {
         let Self { config, folder } = self;
-        let Folder::Member(dir) = folder else {
+        let Mounted::Member(dir) = folder else {
             let on_nothing = "No member of the cluster was asked to let it in";
             return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
         };
-        space::make_room_for_start(dir.path());
+        dir.release_ballast_if_full();
         let engine = heal::open_state(&config, &dir)?;
         let mut state = State::open(engine.clone());
-        check_level(&state)?;
-        let mut staging =
-            Staging::open(file_io(&config, &dir, &dir.archive_dir()).of_large_files(), dir.identity().cluster)?;
+        check_level(&config, &state)?;
+        let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster)?
+            .in_chunks_of(config.host.snapshot_chunk_bytes);
         let found = match take_up(&config, &dir, &mut state, &mut staging) {
             Ok(whole) => Found::Whole(Box::new(whole)),
             Err(error) => Found::Ill(Box::new(heal::diagnose(error, &config, &dir, &state, &engine)?)),
@@ -272,7 +288,7 @@ impl Opening {
     }
 }
 
-impl Prepared {
+impl<V: Volume> Prepared<V> {
     /// Who this member is on its disk.
     #[must_use]
     pub fn identity(&self) -> &Stored {
@@ -311,15 +327,25 @@ impl Prepared {
     ///
     /// # Errors
     /// If the file cannot be read or believed.
-    pub fn known_peers(&self) -> Result<KnownPeers<RealIo>, StartError> {
-        Ok(self.dir.known_peers()?)
+    pub fn known_peers(&self) -> Result<KnownPeers<V::Io>, StartError> {
+        let known = KnownPeers::open(self.dir.files(Area::Root, &self.config));
+        Ok(known.map_err(|error| error.at(&self.config.data_dir))?)
     }
 
-    /// Starts the threads. Comes back when reads may be answered; a leader may not be known yet.
+    /// The result of opening the log, or `None` if the member has to recover first.
+    #[must_use]
+    pub fn opened_log(&self) -> Option<&Recovered> {
+        match &self.found {
+            Found::Whole(whole) => Some(&whole.recovered),
+            Found::Ill(_) => None,
+        }
+    }
+
+    /// Completes a first start on disk and builds the event loop. The volume must outlive the replica.
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn start(self) -> Result<Node, StartError> {
+    pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
         let members = self.members();
         let Self { config, mut dir, engine, mut state, staging, found, transport } = self;
         let Whole { log, recovered, first, healed } = match found {
@@ -331,12 +357,11 @@ impl Prepared {
             state.bootstrap(&all, core::first_conf_state(&voters));
         }
         dir.mark_initialised()?;
-        dir.remove_state_aside()?;
+        dir.remove_quarantined_store()?;
         let stored = dir.identity();
         let reader = log.reader();
         let start = recovery::fit(&recovered, |index| reader.term(index), facts(&state))?;
-        let catch_up = state.unfinished();
-        let identity = Identity { cluster: stored.cluster, member: stored.member, boot: rand::random() };
+        let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
         tracing::info!(
             target: "conclave",
             member = format_args!("{:x}", identity.member.0),
@@ -346,56 +371,27 @@ impl Prepared {
             last = recovered.last.0,
             "the member starts"
         );
-        let running = member::run(Parts {
-            identity,
-            start,
-            state,
-            engine,
-            log,
-            staging: Arc::clone(&staging),
-            transport,
-            watch: hub_options(&config, &identity),
-            keep_log: config.keep_log,
-            history_pace: config.history_pace,
-            care: config.care,
-            folder: dir.path().to_owned(),
-            ballast: config.hold_ballast.then(|| Ballast::of(dir.path())),
-            name: config.name,
-            client_urls: config.client_urls,
-            heartbeat_ms: config.heartbeat_ms,
-            election_ms: config.election_ms,
-            max_request_bytes: config.max_request_bytes,
-            max_writes: config.max_writes,
-            quota_bytes: config.quota_bytes,
-            auto_compaction: config.auto_compaction,
-            tokens: (Tokens::new(config.token_ttl_ms), recovered.last),
-            downgrade_check_ms: config.downgrade_check_ms,
-            elections: config.elections,
-            slow_apply_ms: config.slow_apply_ms,
-            seed: rand::random(),
-        })
-        .map_err(StartError::Raft)?;
-        // A member that recovered has another table now than it began with.
-        running.transport.rosters().publish(&running.shared.published.load().view);
+        // Recovery may have replaced the member list.
+        transport.rosters().publish(&state.read_view().view);
+        let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
+        let replica = member::assemble(parts).map_err(StartError::Raft)?;
         if healed {
-            running.transport.send(heal::recovered(&members, identity.member, &recovered));
+            transport.send(heal::recovered(&members, identity.member, &recovered));
         }
-        if let Some(index) = catch_up {
-            running.wait_applied(index);
-        }
-        let events = Arc::clone(running.transport.events());
-        let door = Arc::new(ArchiveDoor::new(staging, Arc::clone(&running.shared), events));
-        carry::start(&door, &running.carrier, &running.transport)
-            .map_err(|error| StartError::Raft(format!("a thread cannot be started: {error}")))?;
-        Ok(Node { running, _door: door, dir })
+        Ok((replica, dir))
     }
 }
 
-fn hub_options(config: &NodeConfig, identity: &Identity) -> HubOptions {
-    HubOptions {
-        progress_interval_ms: config.watch_progress_interval_ms,
-        max_watchers: config.max_watchers,
-        ..HubOptions::new(identity.cluster, identity.member)
+impl Prepared {
+    /// Starts the threads. Returns when the store is consistent; a leader may not be known yet.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(self) -> Result<Node, StartError> {
+        let (replica, dir) = self.assemble()?;
+        let running =
+            member::run(replica).map_err(|error| StartError::Raft(format!("cannot start a thread: {error}")))?;
+        Ok(Node { running, dir })
     }
 }
 
@@ -427,7 +423,14 @@ impl Node {
             return Err(StartError::RequestLimit { max_request_bytes: config.max_request_bytes, fits });
         }
         let folder = open_dir(&config)?;
-        Ok(Opening { config, folder })
+        let opening = Opening::new(config, folder)?;
+        if let Mounted::Member(dir) = &opening.folder {
+            say_where_the_log_is(&opening.config, dir);
+            if let Some(mode) = dir.loose_permissions() {
+                tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "others may look into the data folder");
+            }
+        }
+        Ok(opening)
     }
 
     /// The door to the member for the tokio runtime that calls: each runtime opens its own. It starts one task there,
@@ -472,29 +475,24 @@ impl Node {
     }
 }
 
-pub(super) fn file_io(config: &NodeConfig, dir: &DataDir, folder: &Path) -> RealIo {
-    let io = if config.unsafe_no_sync { RealIo::new(folder).without_sync() } else { RealIo::new(folder) };
-    if config.hold_ballast { io.with_ballast(Ballast::of(dir.path())) } else { io }
-}
-
 /// Opens the log, and puts in the archive that is due.
-pub(super) fn take_up(
+pub(super) fn take_up<V: Volume>(
     config: &NodeConfig,
-    dir: &DataDir,
+    dir: &V,
     state: &mut State,
-    staging: &mut Staging<RealIo>,
-) -> Result<Whole, StartError> {
+    staging: &mut Staging<V::Io>,
+) -> Result<Whole<V::Io>, StartError> {
     let stored = dir.identity();
-    let options = LogOptions { segment_bytes: config.log_segment_bytes, ..dir.log_options() };
-    let (log, recovered) = LogStore::open(file_io(config, dir, &dir.log_dir()).of_large_files(), options)?;
+    let options = stored.log_options(config.log_segment_bytes);
+    let (log, recovered) = LogStore::open(dir.files(Area::Log, config), options)?;
     if let Some(torn) = &recovered.torn {
         tracing::info!(target: "conclave", ?torn, "cut what was not finished when this member stopped");
     }
-    if recovery::install_due(&recovered, &facts(state), staging.staged()) {
+    if recovery::install_due(&recovered, &facts(state), staging.staged()) && !mutants::is(Mutant::StartSkipsSnapshot) {
         let archive = staging.staged().expect("it is due because it is staged").clone();
         tracing::info!(target: "conclave", index = archive.index.0, "puts in the state of another member");
         Install::new(staging, &archive).finish(staging, state)?;
-        check_level(state)?;
+        check_level(config, state)?;
     }
     staging.discard_applied(state.applied().0)?;
     let first = if recovery::may_bootstrap(stored.initialised, &recovered, &facts(state))? {
@@ -509,39 +507,24 @@ pub(super) fn take_up(
 
 /// The members, for who has no state to look into: as they were noted, or as the start line has them, if it is the line with which
 /// this cluster was founded.
-pub(super) fn remembered(config: &NodeConfig, dir: &DataDir) -> Vec<Member> {
+pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> Vec<Member> {
     let stored = dir.identity();
     let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    noted_members(dir.path(), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
+    noted_members(&dir.files_read_only(Area::Root), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
 }
 
-/// The member's folder; a new one is founded with the ids that etcd would give.
-fn open_dir(config: &NodeConfig) -> Result<Folder, StartError> {
+/// Locks the data directory.
+fn open_dir(config: &NodeConfig) -> Result<Mounted<DataDir>, StartError> {
     if let Mode::Resume { on_nothing, .. } = config.mode
         && std::fs::metadata(&config.data_dir).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
     {
         // Not even the folder is made.
         return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it does not exist", on_nothing });
     }
-    let dir = match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref())? {
-        Opened::Existing(dir) => {
-            expected(config, dir.identity())?;
-            say_where_the_log_is(config, &dir);
-            dir
-        }
-        Opened::Fresh(fresh) if config.mode == Mode::Join => return Ok(Folder::Fresh(fresh)),
-        Opened::Fresh(fresh) => {
-            if let Mode::Resume { on_nothing, .. } = config.mode {
-                return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it is empty", on_nothing });
-            }
-            let first = first_members(config, None)?;
-            fresh.found(Stored::new(first.cluster(), first.this, rand::random()))?
-        }
-    };
-    if let Some(mode) = dir.loose_permissions() {
-        tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "others may look into the data folder");
-    }
-    Ok(Folder::Member(dir))
+    Ok(match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref())? {
+        Opened::Existing(dir) => Mounted::Member(dir),
+        Opened::Fresh(fresh) => Mounted::Empty(fresh),
+    })
 }
 
 /// A log is never moved by a start: who says another place than it has is told.
@@ -595,9 +578,10 @@ fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
 }
 
 /// A member that does not understand what all others agreed upon would stop at the first entry of that level.
-fn check_level(state: &State) -> Result<(), StartError> {
+fn check_level(config: &NodeConfig, state: &State) -> Result<(), StartError> {
     let agreed = version::cluster(&state.read_view().view).level;
-    if agreed > LEVEL { Err(StartError::Level { agreed, ours: LEVEL }) } else { Ok(()) }
+    let ours = config.host.level;
+    if agreed > ours { Err(StartError::Level { agreed, ours }) } else { Ok(()) }
 }
 
 pub(super) fn facts(state: &State) -> StateFacts {

@@ -8,23 +8,35 @@ use crate::watch::{Hub, HubOptions};
 /// The longest sleep: terms in headers and progress intervals are looked at at least so often.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-pub(super) fn run(shared: &Shared, options: HubOptions) {
-    let published = Arc::clone(&shared.published);
-    let view = move || published.load_full();
-    let mut hub = Hub::new(options, &view());
-    shared.stats.watching.get_or_init(|| hub.stats());
-    let mut more = false;
-    loop {
-        let wait = if more {
-            Duration::ZERO
-        } else {
-            let due = hub.next_tick_ms().map(|due| Duration::from_millis(due.saturating_sub(shared.now_ms())));
-            due.unwrap_or(MAX_WAIT).min(MAX_WAIT)
-        };
-        if !shared.inbox.wait(wait) {
-            return;
+pub(super) struct WatchThread {
+    shared: Arc<Shared>,
+    hub: Hub,
+}
+
+impl WatchThread {
+    pub(super) fn new(shared: Arc<Shared>, options: HubOptions) -> Self {
+        let hub = Hub::new(options, &shared.published.load_full());
+        shared.stats.watching.get_or_init(|| hub.stats());
+        Self { shared, hub }
+    }
+
+    /// Runs until the inbox is stopped.
+    pub(super) fn run(mut self) {
+        let mut more = false;
+        while self.shared.inbox.wait(if more { Duration::ZERO } else { self.idle_timeout() }) {
+            more = self.step();
         }
-        hub.set_term(shared.term());
-        more = hub.step(&shared.inbox, &view, shared.now_ms());
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        let due = self.hub.next_tick_ms().map(|due| Duration::from_millis(due.saturating_sub(self.shared.now_ms())));
+        due.unwrap_or(MAX_WAIT).min(MAX_WAIT)
+    }
+
+    /// Returns whether another step is due at once.
+    pub(super) fn step(&mut self) -> bool {
+        let shared = &self.shared;
+        self.hub.set_term(shared.term());
+        self.hub.step(&shared.inbox, &|| shared.published.load_full(), shared.now_ms())
     }
 }

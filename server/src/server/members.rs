@@ -10,7 +10,9 @@ use crate::{
     discovery,
     failure::Failure,
     members::Member,
-    node::{Claim, JoinAnswer, JoinAsk, Opening, Prepared, Roster, datadir::has_member, datadir::note_members},
+    node::{
+        Claim, JoinAnswer, JoinAsk, Opening, Prepared, Roster, datadir::has_member, datadir::note_members, log::RealIo,
+    },
     peer::{self, Greeted, Me, Peers, PeersConfig, Timing},
     state,
     tls::{self, Dialer},
@@ -128,8 +130,8 @@ pub(super) async fn say_removed(me: MemberId, mut roster: watch::Receiver<Roster
 pub(super) async fn note(folder: std::path::PathBuf, cluster: ClusterId, mut roster: watch::Receiver<Roster>) {
     roster.mark_changed();
     while roster.changed().await.is_ok() {
-        let (folder, now) = (folder.clone(), roster.borrow_and_update().clone());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || note_members(&folder, cluster, &now)).await {
+        let (io, now) = (RealIo::new(&folder), roster.borrow_and_update().clone());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || note_members(&io, cluster, &now)).await {
             tracing::warn!(%error, "cannot note where the other members are");
         }
     }

@@ -33,6 +33,7 @@ pub(super) fn node_config(config: &Config) -> NodeConfig {
         }),
         token: config.initial_cluster_token.clone(),
         let_in: None,
+        host: node::Host::default(),
         engine: EngineOptions {
             block_cache_bytes: config.block_cache_bytes,
             memtable_bytes: config.memtable_bytes,

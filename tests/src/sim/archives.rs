@@ -5,13 +5,13 @@
 use std::collections::VecDeque;
 
 use conclave_server::{
-    node::{Heard, Incoming, Input, Outgoing, Staging, snapshot_message},
+    node::{Heard, Incoming, Outgoing},
     snapshot::{ToReceiver, ToSender},
     types::MemberId,
 };
 use rand::RngExt;
 
-use super::{machine::Machine, member::Died, schedule::Task, start::Prepared, world::World};
+use super::{machine::Machine, schedule::Task, world::World};
 
 /// `carry::PAUSE`.
 const PAUSE_US: u64 = 500_000;
@@ -130,13 +130,12 @@ impl World {
     /// `carry_out`: a connection, as long as the archive is open.
     fn open_pipe(&mut self, number: u64, mut transfer: Transfer, to: usize) {
         let sender = self.machines[transfer.from].member.as_ref().expect("it lives");
-        if !sender.archives.is_open(&transfer.outgoing) {
+        if !sender.node.snapshots().is_open(&transfer.outgoing) {
             return;
         }
         let (me, them) = (self.machines[transfer.from].id, self.machines[to].id);
         // A member whose raft does not run takes nothing.
-        let takes =
-            |machine: &Machine| machine.member.is_some() || machine.prepared.as_ref().is_some_and(Prepared::is_ill);
+        let takes = |machine: &Machine| machine.member.is_some() || machine.recovery.is_some();
         if !takes(&self.machines[to]) || !self.reaches(me, them) || !takes(&self.machines[to]) {
             return self.carry_later(number, transfer, PAUSE_US);
         }
@@ -155,12 +154,11 @@ impl World {
         self.carry_later(number, transfer, self.options.archive_us);
     }
 
-    /// `ArchiveDoor::give`.
     fn answer_arrives(&mut self, number: u64, mut transfer: Transfer, answer: ToSender) {
         let (from, to) = (transfer.from, transfer.outgoing.to);
-        let now_ms = self.local_ms(from);
+        self.sync_clock(from);
         let member = self.machines[from].member.as_mut().expect("it lives");
-        match member.archives.hear(&mut transfer.outgoing, answer, now_ms) {
+        match member.node.snapshots().handle_response(&mut transfer.outgoing, answer) {
             Heard::GoesOn => {
                 let frames = &mut transfer.link.as_mut().expect("an answer came").frames;
                 frames.extend(std::iter::from_fn(|| transfer.outgoing.next_chunk(&mut |_| {})));
@@ -168,7 +166,6 @@ impl World {
             }
             Heard::Closed => {}
             Heard::Over(ok) => {
-                member.input(Input::ArchiveSent { to, ok });
                 self.counts.archives_sent += u64::from(ok);
                 self.note(format_args!("m{} is done with the state for m{to}: {answer:?}", from + 1));
                 self.wake(from);
@@ -176,34 +173,20 @@ impl World {
         }
     }
 
-    /// `ArchiveDoor::take`.
     fn frame_arrives(&mut self, pipe: &mut Pipe, to: usize, frame: ToReceiver) -> Moved {
         let chunk = matches!(frame, ToReceiver::Chunk(_));
         let machine = &mut self.machines[to];
         if machine.life != pipe.life || pipe.closed {
             return Moved::On;
         }
-        let taken = match (&mut machine.member, &mut machine.prepared) {
-            (Some(member), _) => {
-                let applied = member.state.applied().0;
-                let begin = |staging: &mut Staging<_>, meta: &_, term| staging.begin(meta, term, applied);
-                let taken = pipe.incoming.take(&mut member.staging, frame, begin);
-                taken.map(|answer| answer.expect("a sender keeps to the protocol")).map_err(|_| Died)
-            }
-            (None, Some(prepared)) => match prepared.frame(&mut pipe.incoming, frame) {
-                Some(taken) => taken,
-                None => return Moved::On,
-            },
+        let taken = match (&machine.member, &machine.recovery) {
+            (Some(member), _) => member.node.snapshots().handle_frame(pipe.from, &mut pipe.incoming, frame),
+            (None, Some(recovery)) => recovery.frame_handler()(&mut pipe.incoming, frame),
             (None, None) => return Moved::On,
         };
         let Ok(answer) = taken else { return Moved::Died };
-        if answer == ToSender::Staged
-            && let Some(member) = &mut machine.member
-        {
-            let (meta, term) = pipe.incoming.archive().expect("it is staged");
-            member.input(Input::ArchiveStaged(snapshot_message(pipe.from, machine.id, term, &meta)));
-            self.wake(to);
-        }
+        let answer = answer.expect("the sender follows the protocol");
+        self.wake(to);
         let machine = &mut self.machines[to];
         let now = LastChunk { from: pipe.from, life: machine.life };
         if let ToSender::Have(have @ 1..) = answer

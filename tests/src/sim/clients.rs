@@ -11,9 +11,8 @@ use conclave_proto::{
 };
 use conclave_server::{
     error::Error,
-    members,
     mvcc::{self, KeyRange, ReadView},
-    node::{Claims, Input, JoinAnswer, JoinAsk, Judged, LeaseAsk, LeaseTime, LeaseWish, Proposal, Ticket},
+    node::{JoinAsk, LeaseWish},
     state,
     types::{LeaseId, MemberId, Revision},
 };
@@ -21,12 +20,10 @@ use rand::RngExt;
 
 use super::{
     commands,
-    member::{TICKETS, TIMEOUT_MS},
     oracle::{collect, hashed},
     schedule::{Task, Thread},
     seen::{Answer, Call, Op, PastRead, Renewed, Seen, Watch},
     trace::kind,
-    turns::encode,
     watcher::Watcher,
     world::World,
 };
@@ -39,7 +36,7 @@ const LOOK_US: u64 = 60_000;
 pub(super) struct Client {
     /// Where it asks.
     member: usize,
-    busy: bool,
+    pub(super) busy: bool,
     /// A write of unknown outcome that it will make again.
     again: Option<Write>,
     /// Requests that must still be answered before a healed cluster counts as such.
@@ -51,12 +48,15 @@ pub(super) struct Client {
 /// A write, the same in every attempt.
 #[derive(Clone)]
 pub(super) struct Write {
-    op: Op,
-    command: Kind,
-    idempotency: Bytes,
+    pub(super) op: Op,
+    pub(super) command: Kind,
+    pub(super) idempotency: Bytes,
+    /// Of the latest attempt.
+    pub(super) caller: Option<Caller>,
     attempts: u32,
 }
 
+#[derive(Clone)]
 pub(super) enum Asked {
     Write(Write),
     Read {
@@ -75,7 +75,6 @@ pub(super) enum Asked {
     },
     /// A newcomer: who am I? And its claim, which stands in the log if it counts.
     Who(JoinAsk),
-    Claim(Claims),
 }
 
 /// Who waits for an answer.
@@ -135,21 +134,13 @@ impl Pending {
     pub(super) fn is_change(&self) -> bool {
         match &self.asked {
             Asked::Write(write) => state::changes_membership(&write.command),
-            Asked::Claim(_) => true,
+            Asked::Who(ask) => ask.claim.is_some(),
             _ => false,
         }
     }
 
     pub(super) fn is_of_newcomer(&self) -> bool {
         matches!(self.by, Asker::Newcomer { .. })
-    }
-
-    /// Of a renewal: what the leader is asked.
-    pub(super) fn lease_ask(&self, ticket: Ticket) -> Option<LeaseAsk> {
-        match &self.asked {
-            Asked::Lease { lease, wish, .. } => Some(LeaseAsk { ticket, id: *lease, wish: *wish }),
-            _ => None,
-        }
     }
 }
 
@@ -212,14 +203,18 @@ impl World {
         let command = commands::random(&mut self.rng, &mut self.leases, op, revision);
         let repeats = matches!(command, Kind::Put(_) | Kind::PutNumbered(_)) && self.rng.random_bool(0.5);
         let idempotency = if repeats { Bytes::from(format!("request {op}")) } else { Bytes::new() };
-        self.call_write(client, member, Write { op, command, idempotency, attempts: 0 });
+        self.call_write(client, member, Write { op, command, idempotency, caller: None, attempts: 0 });
     }
 
     fn last_write(&mut self, client: usize, member: usize) {
         let op = self.number();
         let value = Bytes::from(format!("{op}.last"));
         let put = pb::PutRequest { key: commands::key(&mut self.rng), value, ..Default::default() };
-        self.call_write(client, member, Write { op, command: Kind::Put(put), idempotency: Bytes::new(), attempts: 0 });
+        self.call_write(
+            client,
+            member,
+            Write { op, command: Kind::Put(put), idempotency: Bytes::new(), caller: None, attempts: 0 },
+        );
     }
 
     fn call_write(&mut self, client: usize, member: usize, write: Write) {
@@ -230,7 +225,7 @@ impl World {
 
     /// What is no client's.
     pub(super) fn propose_as(&mut self, by: Asker, member: usize, op: Op, command: Kind) {
-        self.write(by, member, Write { op, command, idempotency: Bytes::new(), attempts: 0 });
+        self.write(by, member, Write { op, command, idempotency: Bytes::new(), caller: None, attempts: 0 });
     }
 
     fn any_machine(&mut self) -> usize {
@@ -240,125 +235,25 @@ impl World {
 
     fn write(&mut self, by: Asker, member: usize, mut write: Write) {
         write.attempts += 1;
-        let ticket = self.number() * TICKETS;
-        self.note(format_args!("{by} asks m{}: {} as {ticket}", member + 1, show(&write)));
-        let caller = self.caller(by, member);
-        self.hand_in(member, ticket, write.idempotency.clone(), caller, write.command.clone());
-        self.wait(ticket, Pending { by, member, asked: Asked::Write(write) });
-    }
-
-    fn hand_in(&mut self, member: usize, ticket: u64, idempotency: Bytes, caller: Option<Caller>, command: Kind) {
-        let running = self.machines[member].member.as_mut().expect("it serves");
-        let (identity, term) = (running.identity, running.standing.term);
-        let data = encode(identity, Ticket(ticket), term, idempotency, caller, command);
-        running.input(Input::Propose(vec![Proposal { ticket: Ticket(ticket), data }]));
-        self.wake(member);
-    }
-
-    pub(super) fn wait(&mut self, ticket: u64, pending: Pending) {
-        if let Asker::Client(client) = pending.by {
-            self.clients[client].busy = true;
-        }
-        self.schedule.after(TIMEOUT_MS * 1_000, Task::TimeOut(ticket));
-        self.pending.insert(ticket, pending);
+        self.note(format_args!("{by} asks m{}: {}", member + 1, show(&write)));
+        write.caller = self.caller(by, member);
+        self.submit(Pending { by, member, asked: Asked::Write(write) });
     }
 
     fn read(&mut self, client: usize, member: usize) {
         let op = self.number();
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
         self.see(&Seen::Called(op, Call::Read { range: range.clone(), linearizable: true }));
-        self.ask_leader(Pending { by: Asker::Client(client), member, asked: Asked::Read { op, range } });
+        self.submit(Pending { by: Asker::Client(client), member, asked: Asked::Read { op, range } });
     }
 
     fn renew(&mut self, client: usize, member: usize) {
         let (lease, wish) = (self.leases.any(&mut self.rng), LeaseWish::Renew { stream: 0 });
         let asked = Asked::Lease { lease, wish, called: self.clocks() };
-        self.ask_leader(Pending { by: Asker::Client(client), member, asked });
+        self.submit(Pending { by: Asker::Client(client), member, asked });
     }
 
-    /// The leader has spoken and the index is applied; the handler is woken, and runs a little later.
-    pub(super) fn ready(&mut self, member: usize, ticket: Ticket) {
-        let usual = self.options.turn_us;
-        let late = self.options.stalls && self.rng.random_ratio(1, 50);
-        let delay = self.rng.random_range(0..=if late { usual * 100 } else { usual });
-        if self.pending.get(&ticket.0).is_some_and(|pending| pending.member == member) {
-            self.schedule.after(delay, Task::Complete(ticket.0));
-        }
-    }
-
-    pub(super) fn complete(&mut self, ticket: u64) {
-        let Some(pending) = self.pending.get(&ticket) else { return };
-        let member = pending.member;
-        if self.is_paused(member) {
-            return self.put_off(member, Task::Complete(ticket));
-        }
-        let now_ms = self.local_ms(member);
-        let Some(running) = &self.machines[member].member else { return };
-        let pending = self.pending.remove(&ticket).expect("found above");
-        match pending.asked {
-            Asked::Read { op, range } => {
-                let view = running.state.published().load_full();
-                self.counts.reads += 1;
-                self.note(format_args!("{} reads at m{}", pending.by, member + 1));
-                self.show(pending.by, member, op, &view, range);
-            }
-            Asked::Members { op } => {
-                let view = running.state.published().load_full();
-                let (applied, members) = (view.applied, members::all(&view.view));
-                self.counts.members_listed += 1;
-                self.see(&Seen::Answered(op, Answer::Members { applied, members }));
-                self.go_on(pending.by, true);
-            }
-            Asked::Who(ask) => {
-                let judged = ask.judge(&running.state.published().load_full().view);
-                self.who(pending.by, member, ask.claim.is_some(), judged);
-            }
-            Asked::Lease { lease, wish, called } => {
-                // The sole voter asks nobody; `Handle::lease`.
-                let renewed = running.keeper.with(running.standing.term, |expiry| {
-                    wish.carry_out(expiry, lease, now_ms);
-                    let found = expiry.remaining(lease, now_ms).filter(|(left_ms, _)| *left_ms > 0);
-                    (!wish.renews() || expiry.is_settled(lease)).then(|| found.map(|(_, granted_ms)| granted_ms))
-                });
-                if let Ok(None) = renewed {
-                    // It waits until the log says that all is left of it.
-                    self.pending.insert(ticket, Pending { asked: Asked::Lease { lease, wish, called }, ..pending });
-                    return self.schedule.after(1_000, Task::Complete(ticket));
-                }
-                self.renewed(pending.by, lease, wish, renewed.ok().flatten().flatten(), called);
-            }
-            Asked::Write(_) | Asked::Claim(_) => unreachable!("writes are answered by apply"),
-        }
-    }
-
-    /// `Handle::judge_newcomer`, once the view is known to be the newest.
-    fn who(&mut self, by: Asker, member: usize, claimed: bool, judged: Judged) {
-        match judged {
-            Judged::Told(answer) => self.tell_newcomer(by, claimed, answer),
-            Judged::Claims { command, let_in } => {
-                let ticket = self.number() * TICKETS;
-                self.note(format_args!("{by} claims its id at m{} as {ticket}", member + 1));
-                self.hand_in(member, ticket, Bytes::new(), None, command);
-                self.wait(ticket, Pending { by, member, asked: Asked::Claim(let_in) });
-            }
-        }
-    }
-
-    fn tell_newcomer(&mut self, by: Asker, claimed: bool, answer: JoinAnswer) {
-        let Asker::Newcomer { place, life } = by else { unreachable!("nobody else asks") };
-        self.newcomer_told(place, life, claimed, answer);
-    }
-
-    /// The leader has spoken about a lease.
-    pub(super) fn told(&mut self, ticket: Ticket, lease_time: Option<LeaseTime>) {
-        let Some(Pending { by, asked: Asked::Lease { lease, wish, called }, .. }) = self.pending.remove(&ticket.0)
-        else {
-            return;
-        };
-        self.renewed(by, lease, wish, lease_time.map(|time| time.granted_ms), called);
-    }
-
-    fn renewed(
+    pub(super) fn renewed(
         &mut self,
         by: Asker,
         lease: LeaseId,
@@ -375,38 +270,24 @@ impl World {
         self.go_on(by, true);
     }
 
-    pub(super) fn answer(&mut self, ticket: u64, answer: Answer) {
-        // Nobody waits any more when the client's time was over.
-        let Some(pending) = self.pending.remove(&ticket) else { return };
-        let write = match pending.asked {
-            Asked::Write(write) => write,
-            Asked::Claim(let_in) => {
-                let Answer::Write { reply, .. } = answer else { unreachable!("entries are answered as writes") };
-                return match let_in.when_claimed(reply.map(drop)) {
-                    Ok(told) => self.tell_newcomer(pending.by, true, told),
-                    Err(_) => self.go_on(pending.by, false),
-                };
-            }
-            _ => unreachable!("only writes have entries"),
-        };
+    pub(super) fn answer(&mut self, by: Asker, op: Op, answer: Answer) {
         match &answer {
             Answer::Write { reply: Ok(_), .. } => self.counts.acknowledged += 1,
-            Answer::Write { reply: Err(error), .. } => self.refused_rights(pending.by, *error),
+            Answer::Write { reply: Err(error), .. } => self.refused_rights(by, *error),
             _ => {}
         }
-        match pending.by {
+        match by {
             Asker::Holder { at, life } => self.holder_answered(at, life, Some(&answer)),
             Asker::Tenant { session, call } => self.tenant_answered(session, call, Some(&answer)),
             _ => {}
         }
-        self.see(&Seen::Answered(write.op, answer));
-        self.go_on(pending.by, true);
+        self.see(&Seen::Answered(op, answer));
+        self.go_on(by, true);
     }
 
-    pub(super) fn rejected(&mut self, ticket: Ticket, error: Error) {
-        let Some(pending) = self.pending.remove(&ticket.0) else { return };
-        self.note(format_args!("{} is refused {}: {error}", pending.by, ticket.0));
-        let surely = matches!(error, Error::RequestTooManyRequests | Error::ContextDeadlineExceeded);
+    pub(super) fn rejected(&mut self, pending: Pending, error: Error) {
+        self.note(format_args!("m{} fails the request of {}: {error}", pending.member + 1, pending.by));
+        let surely = matches!(error, Error::RequestTooManyRequests | Error::ContextDeadlineExceeded | Error::NoSpace);
         match pending.asked {
             Asked::Write(write) if surely && write.attempts == 1 => {
                 self.counts.refused += 1;
@@ -414,13 +295,6 @@ impl World {
                 self.go_on(pending.by, false);
             }
             asked => self.unknown(Pending { asked, ..pending }),
-        }
-    }
-
-    pub(super) fn time_out(&mut self, ticket: u64) {
-        if let Some(pending) = self.pending.remove(&ticket) {
-            self.note(format_args!("{} has waited long enough for {ticket}", pending.by));
-            self.unknown(pending);
         }
     }
 
@@ -434,25 +308,21 @@ impl World {
                 _ => unreachable!("only clients repeat requests"),
             },
             Asked::Read { op, .. } | Asked::Members { op } => self.see(&Seen::Lost(op)),
-            Asked::Lease { .. } | Asked::Who(_) | Asked::Claim(_) => {}
+            Asked::Lease { .. } | Asked::Who(_) => {}
         }
         self.go_on(pending.by, false);
     }
 
     /// Whoever was at a member that died.
     pub(super) fn cut_off(&mut self, member: usize) {
-        let tickets: Vec<_> =
-            self.pending.iter().filter(|(_, pending)| pending.member == member).map(|(ticket, _)| *ticket).collect();
-        for ticket in tickets {
-            let pending = self.pending.remove(&ticket).expect("found above");
-            self.unknown(pending);
-        }
+        let lost: Vec<_> = self.requests.extract_if(.., |_, request| request.pending.member == member).collect();
+        lost.into_iter().for_each(|(_, request)| self.unknown(request.pending));
         self.watchers.iter_mut().filter(|watcher| watcher.member == Some(member)).for_each(Watcher::cut_off);
         self.cut_holders(member);
         self.slow = self.slow.take().filter(|slow| slow.member != member);
     }
 
-    fn go_on(&mut self, by: Asker, well: bool) {
+    pub(super) fn go_on(&mut self, by: Asker, well: bool) {
         let client = match by {
             Asker::Client(client) => client,
             Asker::Operator(operator) => return self.operators.busy[operator] = false,
@@ -477,13 +347,13 @@ impl World {
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
         self.see(&Seen::Called(op, Call::Read { range: range.clone(), linearizable: false }));
         let running = self.machines[member].member.as_ref().expect("it serves");
-        let view = running.state.published().load_full();
+        let view = running.state().published().load_full();
         self.counts.serializable_reads += 1;
         self.show(Asker::Client(client), member, op, &view, range);
     }
 
     /// Answers a read from a view, if who asks may have it by the rights that stand there.
-    fn show(&mut self, by: Asker, member: usize, op: Op, view: &ReadView, range: KeyRange) {
+    pub(super) fn show(&mut self, by: Asker, member: usize, op: Op, view: &ReadView, range: KeyRange) {
         let caller = self.caller(by, member);
         if self.may_read(by, view, &range, caller.as_ref()) {
             let (revision, kvs) = found(view, range);
@@ -497,7 +367,7 @@ impl World {
 
     fn hash(&mut self, client: usize, member: usize) {
         let running = self.machines[member].member.as_ref().expect("it serves");
-        let hashed = hashed(self.machines[member].id, &running.state);
+        let hashed = hashed(self.machines[member].id, running.state());
         self.counts.hashes += 1;
         self.see(&hashed);
         self.go_on(Asker::Client(client), true);
@@ -512,7 +382,7 @@ impl World {
                 return;
             }
             let member = serving[self.rng.random_range(0..serving.len())];
-            let view = self.machines[member].member.as_ref().expect("it serves").state.published().load_full();
+            let view = self.machines[member].member.as_ref().expect("it serves").state().published().load_full();
             let first = view.position.compacted.max(Revision::FIRST).0;
             let revision = Revision(self.rng.random_range(first..=view.position.revision.0));
             self.slow = Some(SlowReader { member, view, revision });
@@ -520,7 +390,7 @@ impl World {
         };
         let Some(running) = &self.machines[slow.member].member else { return };
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
-        let published = running.state.published();
+        let published = running.state().published();
         let found = mvcc::read_past(&published, &slow.view, slow.revision, |view| {
             collect(&view.view, view.position, range.clone(), slow.revision)
         });
@@ -544,10 +414,10 @@ impl World {
             return;
         };
         let Some(running) = &self.machines[member].member else { return };
-        let told = self.watchers[watcher].take(&running.inbox);
+        let told = self.watchers[watcher].take(running.handle.watch_inbox());
         match self.rng.random_range(0..100) {
-            0..5 => self.watchers[watcher].ask_progress(&running.inbox),
-            5..7 if !self.healing => self.watchers[watcher].close(&running.inbox),
+            0..5 => self.watchers[watcher].ask_progress(running.handle.watch_inbox()),
+            5..7 if !self.healing => self.watchers[watcher].close(running.handle.watch_inbox()),
             _ => {}
         }
         for watch in told {
@@ -572,10 +442,10 @@ impl World {
             self.watchers[watcher].skip_to(Revision(ahead));
         }
         let running = self.machines[member].member.as_ref().expect("it serves");
-        let opened = self.watchers[watcher].open(member, &running.inbox);
+        let opened = self.watchers[watcher].open(member, running.handle.watch_inbox());
         if let Watch::Opened { start, .. } = &opened {
             self.counts.watch_resumed += u64::from(start.0 > 0);
-            self.counts.watch_future += u64::from(*start > running.state.read_view().position.revision.next());
+            self.counts.watch_future += u64::from(*start > running.state().read_view().position.revision.next());
         }
         self.see(&Seen::Watch(watcher, opened));
         self.wake_thread(member, Thread::Watch);

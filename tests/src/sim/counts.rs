@@ -97,6 +97,7 @@ counts! {
     clock_freezes: "clocks that stood still", seldom;
     upgrades: "starts of a program of a higher level", seldom;
     rollbacks: "starts of a program of a lower level", seldom;
+    old_binaries_rejected: "starts rejected because of a low feature level", rarely;
     slow_disks: "slow disks", always;
     partitions: "partitions", many;
     one_way: "one-way cuts", many;

@@ -76,7 +76,7 @@ impl World {
         let (applied, table) = (truth.applied(), truth.table());
         let there = self.voters_there();
         // Whoever was never added goes on asking; whoever was removed must have learned of it.
-        self.pending.values().all(Pending::is_of_newcomer)
+        self.pending().all(Pending::is_of_newcomer)
             && truth.last().is_none_or(|last| last.alarms.is_empty())
             && table.config.outgoing.is_empty()
             && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&there))
@@ -86,9 +86,9 @@ impl World {
             && self.members().all(|machine| {
                 machine.member.as_ref().is_some_and(|member| {
                     member.standing.leader.is_some()
-                        && member.log_waits() == 0
-                        && member.apply_waits() == 0
-                        && member.state.applied().0 == applied
+                        && member.node.queued().log == 0
+                        && member.node.queued().apply == 0
+                        && member.state().applied().0 == applied
                         && member.leases() == 0
                 })
             })
@@ -135,7 +135,7 @@ impl World {
         let behind = self.watchers.iter().filter(|watcher| {
             self.judge.truth().owed(&watcher.wish, watcher.next).next().is_some() || watcher.member.is_none()
         });
-        format!("no rest: {} requests wait, {} watchers are behind", self.pending.len(), behind.count())
+        format!("no rest: {} requests wait, {} watchers are behind", self.requests.len(), behind.count())
     }
 
     /// All stores are equal, to the last version that is not compacted.
@@ -146,7 +146,7 @@ impl World {
         };
         let mut all = vec![(ORACLE, contents(ORACLE, &self.oracle.state), hashed(&self.oracle.state))];
         for machine in self.members() {
-            let state = &machine.member.as_ref().expect("a quiet member runs").state;
+            let state = machine.member.as_ref().expect("a quiet member runs").state();
             all.push((machine.id, contents(machine.id, state), hashed(state)));
         }
         for (member, contents, hash) in all {
@@ -157,7 +157,7 @@ impl World {
         }
         let members: Vec<_> = self.members().map(|machine| Self::place(machine.id)).collect();
         for place in members {
-            let view = self.machines[place].member.as_ref().expect("it runs").state.read_view();
+            let view = self.machines[place].member.as_ref().expect("it runs").state().read_view();
             let compacted = view.position.compacted;
             for revision in compacted.max(Revision::FIRST).0..=view.position.revision.0 {
                 let revision = Revision(revision);

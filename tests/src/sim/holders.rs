@@ -272,7 +272,7 @@ impl World {
         self.holders[at].renewing = true;
         let by = Asker::Stream { at, life, stream, asked_ms: self.local_ms(member) };
         let (wish, called) = (LeaseWish::Renew { stream }, self.clocks());
-        self.ask_leader(Pending { by, member, asked: Asked::Lease { lease, wish, called } });
+        self.submit(Pending { by, member, asked: Asked::Lease { lease, wish, called } });
     }
 
     /// The leader has spoken. None: the session is over.
@@ -340,7 +340,7 @@ impl World {
         self.note(format_args!("m{} tells that stream {stream} of lease {lease} broke", member + 1));
         self.see(&Seen::Hastened { lease, left_ms, called: called.clone() });
         let wish = LeaseWish::Hasten { stream, left_ms };
-        self.ask_leader(Pending { by: Asker::Nobody, member, asked: Asked::Lease { lease, wish, called } });
+        self.submit(Pending { by: Asker::Nobody, member, asked: Asked::Lease { lease, wish, called } });
     }
 
     /// Its process is gone, or gives up its session.
@@ -414,7 +414,7 @@ impl World {
     fn turn_of(&self, at: usize, token: Revision) -> Option<(Turn, Revision, bool)> {
         let holder = &self.holders[at];
         let running = self.machines[holder.member].member.as_ref()?;
-        let view = running.state.published().load_full();
+        let view = running.state().published().load_full();
         let keys =
             super::oracle::collect(&view.view, view.position, line(), Revision(0)).expect("the current revision");
         let early = keys.iter().any(|kv| kv.create_revision < token.0);

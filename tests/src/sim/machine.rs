@@ -1,11 +1,11 @@
 //! One machine: what outlives the process that runs on it, and its clock.
 
-use std::collections::BTreeSet;
+use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use conclave_server::{
-    engine::MemoryEngine,
+    engine::{Engine, MemoryEngine},
     node::{
-        LetIn, Staging,
+        Opening, Prepared, RecoveryLoop, Staging,
         log::{LogOptions, LogStore},
     },
     state::{LEVEL, State},
@@ -14,16 +14,13 @@ use conclave_server::{
 
 use super::{
     archives::LastChunk,
-    disk::SimDisk,
-    member::{ARCHIVES, FOLDER, Member},
+    disk::{SimDisk, SimFolder},
+    member::{ARCHIVES, FOLDER, Member, SEGMENT_BYTES},
     peers::Doors,
+    probe::Probe,
     schedule::Thread,
-    start::Prepared,
+    volume::{SimVolume, StoreHealth},
 };
-
-/// Ticks of raft that are made up for after a pause, as the raft thread does.
-const MAX_TICKS: u64 = 5;
-const TICK_US: u64 = conclave_server::node::TICK_MS * 1_000;
 
 /// How a machine came to be, and whether it is still one.
 #[derive(Clone, Debug, Default)]
@@ -32,10 +29,6 @@ pub(super) struct Place {
     pub(super) newcomer: bool,
     /// Where it can be reached; what the table says of it may be older, or newer.
     pub(super) listens: Vec<String>,
-    /// What its process was told when it was let in.
-    pub(super) let_in: Option<LetIn>,
-    /// Its process runs, and asks who it is.
-    pub(super) asks: bool,
     /// It knows that it was removed, and is about to end.
     pub(super) leaves: bool,
     /// It ended because it was removed, and nothing starts it again but an operator's mistake.
@@ -55,11 +48,16 @@ pub(super) struct Machine {
     /// As its identity file says: which folder this is, and whether its first start was finished once.
     pub(super) incarnation: u64,
     pub(super) initialised: bool,
-    pub(super) boots: u64,
+    pub(super) store_health: Rc<Cell<StoreHealth>>,
+    /// Of the current or the last process.
+    pub(super) probe: Arc<Probe>,
     /// Counts processes, so that what was meant for a dead one is known.
     pub(super) life: u64,
+    /// The process waits for the cluster to confirm its ID.
+    pub(super) joining: Option<Opening<SimVolume>>,
     /// The process runs, and waits until the others let it in.
-    pub(super) prepared: Option<Prepared>,
+    pub(super) prepared: Option<Prepared<SimVolume>>,
+    pub(super) recovery: Option<RecoveryLoop<SimFolder>>,
     pub(super) member: Option<Member>,
     /// As long as a process runs.
     pub(super) doors: Option<Doors>,
@@ -70,13 +68,10 @@ pub(super) struct Machine {
     clock_from_us: (u64, u64),
     /// The highest feature level that its program says it understands.
     pub(super) level: u32,
-    next_tick_us: u64,
     pub(super) paused_until_us: u64,
     pub(super) slow_until_us: u64,
     /// It refuses to start, because its log is rotten.
     pub(super) refuses: bool,
-    /// See `Options::forgetful`.
-    pub(super) forgetful: bool,
     /// Its disk was exchanged for an empty one.
     pub(super) wiped: bool,
     /// What it held before the log on it rotted, or before it was wiped: what it had promised till then it had kept.
@@ -106,20 +101,21 @@ impl Machine {
             engine,
             incarnation: 0,
             initialised: false,
-            boots: 0,
+            store_health: Rc::default(),
+            probe: Arc::new(Probe::new(0)),
             life: 0,
+            joining: None,
             prepared: None,
+            recovery: None,
             member: None,
             doors: None,
             scheduled: [false; Thread::COUNT],
             rate,
             clock_from_us: (0, 0),
             level: LEVEL,
-            next_tick_us: 0,
             paused_until_us: 0,
             slow_until_us: 0,
             refuses: false,
-            forgetful: false,
             wiped: false,
             before_loss: None,
             rots: 0,
@@ -128,8 +124,12 @@ impl Machine {
         }
     }
 
+    pub(super) fn flush(&self) {
+        Engine::from(self.engine.clone()).flush();
+    }
+
     pub(super) fn is_up(&self) -> bool {
-        self.member.is_some() || self.prepared.is_some() || self.place.asks
+        self.member.is_some() || self.prepared.is_some() || self.joining.is_some()
     }
 
     /// It will not take part any more.
@@ -144,14 +144,14 @@ impl Machine {
 
     /// The process ends. True: raft ran.
     pub(super) fn stop(&mut self) -> bool {
-        self.prepared = None;
-        (self.place.asks, self.place.leaves, self.place.let_in) = (false, false, None);
+        (self.joining, self.prepared, self.recovery) = (None, None, None);
+        self.place.leaves = false;
         self.doors = None;
         self.life += 1;
         self.member.take().is_some()
     }
 
-    fn local_us(&self, now_us: u64) -> u64 {
+    pub(super) fn local_us(&self, now_us: u64) -> u64 {
         let (from_us, shown_us) = self.clock_from_us;
         shown_us + now_us.saturating_sub(from_us) * self.rate / 1_000
     }
@@ -170,28 +170,10 @@ impl Machine {
         self.local_us(now_us) / 1_000
     }
 
-    pub(super) fn begin_ticking(&mut self, now_us: u64) {
-        self.next_tick_us = self.local_us(now_us) + TICK_US;
-    }
-
-    /// Ticks that are due, as `Clock::ticks` of the raft thread counts them.
-    pub(super) fn ticks(&mut self, now_us: u64) -> u64 {
-        let now = self.local_us(now_us);
-        let mut ticks = 0;
-        while self.next_tick_us <= now && ticks < MAX_TICKS {
-            self.next_tick_us += TICK_US;
-            ticks += 1;
-        }
-        if self.next_tick_us <= now {
-            self.next_tick_us = now + TICK_US;
-        }
-        ticks
-    }
-
-    /// When the next tick comes, in virtual time.
-    pub(super) fn next_tick_at_us(&self) -> u64 {
-        let (from_us, shown_us) = self.clock_from_us;
-        from_us + (self.next_tick_us.saturating_sub(shown_us) * 1_000).div_ceil(self.rate)
+    /// The virtual time at which its clock will have advanced by `wait`.
+    pub(super) fn after_us(&self, now_us: u64, wait: Duration) -> u64 {
+        let wait_us = u64::try_from(wait.as_micros()).expect("a short wait");
+        now_us.max(self.clock_from_us.0) + (wait_us * 1_000).div_ceil(self.rate)
     }
 
     /// For each time that its log rotted it put one aside.
@@ -211,7 +193,7 @@ impl Machine {
         let engine = before.and_then(|before| before.engine.as_ref()).unwrap_or(&self.engine);
         disk.forget_plan();
         disk.power_off(&mut |_| 0);
-        let options = LogOptions { log_id, ..self.log_options() };
+        let options = LogOptions { log_id, segment_bytes: SEGMENT_BYTES, must_exist: self.initialised };
         let Ok((log, recovered)) = LogStore::open(disk.folder(FOLDER), options) else { return false };
         if index <= recovered.base.0 {
             // In the store, or in an archive that raft took and that is still to become the store.

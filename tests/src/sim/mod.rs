@@ -1,40 +1,31 @@
-//! The simulator: clusters of one, three and five members of the server's own code, in one thread, from one seed.
+//! The simulator: clusters that run the server's own start-up, event loop and request handles, in one thread, from one seed.
 //!
-//! A [`World`] owns machines (a simulated disk, the engine's in-memory twin, a clock of their own rate), the network
-//! between them, clients and watchers, and steps the members' parts by hand in virtual time: the same `Driver::drive`, the
-//! same log store over [`disk`], the same `State::apply`, the same watch hub, lease keeper, recovery and reclaim functions
-//! that the threads of the server call. Members are founded, let each other in, send archives and recover by the structs
-//! of `node` and `peer` that do so in the server; only frames and messages are moved by hand. What threads, networks and
-//! disks leave to chance is drawn from the seed, and so is which kinds of misfortune there are at all ([`Options`]).
+//! A [`World`] owns the machines, the network and the clients. It supplies only what surrounds a member: clocks and
+//! randomness (`probe`), disks ([`disk`], `volume`), connections (`peers`, `network`, `archives`) and scheduling (`start`,
+//! `turns`, `requests`). The seed decides every delay and every fault, and which kinds of fault occur at all ([`Options`]).
 //!
-//! Members come and go: operators change who belongs to the cluster (`operator`), newcomers are let in and removed ones end
-//! (`newcomers`). Machine `n` is always member `n`; what is removed keeps its machine for a while, so that it can come back.
+//! Operators change the membership (`operator`), new members join and removed ones exit (`newcomers`). Machine `n` is
+//! always member `n`. A removed member keeps its machine for a while, so that it can be started by mistake.
 //!
-//! # What is checked
-//! Everything that happens is told as [`seen::Seen`] and judged by [`invariants`], one small file each, against the truth:
-//! the log of entries that were applied anywhere, with what a model says that they do ([`model`], written a second time,
-//! without the server's code; [`table`] and [`rights`] are its parts about members and users) and what a member did that never crashes (`oracle`).
+//! # Checks
+//! Every event is reported as a [`seen::Seen`]. The [`invariants`] check it against the committed history: the entries that
+//! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`rights`]
+//! for users), and their effects on a state machine that never crashes (`oracle`).
 //!
-//! A run has two phases: misfortunes, in which nothing unsafe may happen; then everything is healed, and the cluster must
-//! come to rest within a bound, with everything answered, told and equal (`heal`, which is R12).
+//! A run has two phases. While faults occur, only safety is required. Then all faults end, and within a time limit all
+//! requests must complete and all members must be equal (`heal`, invariant R12).
 //!
-//! A run counts what it met; [`Counts::missing`] names what a campaign should have met and did not.
+//! A run counts the states that it reached. [`Counts::missing`] lists those that a campaign should have reached and did not.
 //!
-//! # What may be lost
-//! Whatever was not synced, of everybody at once. What was synced (`rot`: a bit, a misdirected sector, everything from a record on; `nemesis`:
-//! a whole disk) of a minority at a time, and of nobody before all first starts are finished: the others must know what
-//! was promised. A member with a rotten log has to recover; one with an emptied disk has to be turned away for ever.
+//! # Data loss
+//! All members may lose their unsynced data at once. Only a minority at a time may lose synced data (`rot`, `nemesis`), and
+//! only after every initial member has completed its first start. A member with a corrupt log must recover. A member with
+//! an emptied disk must be rejected permanently.
 //!
 //! # Reading a failure
-//! A failing run prints its last lines, how all members stand (`trace`) and a `picture` of its last minute. Then it is cut
-//! down to the misfortunes that it needs (`shrink`); the call that is named prints all of that, with
-//! each message and what was lost. One line an event: look for the entry that the judge names where it `is decided`, and
-//! from there back for who led, what was cut, and who started with what.
-//!
-//! # Life of a message
-//! A message leaves on a connection that both ends opened to each other (`peers`), or not at all. `Driver::drive` says what may leave at once and what is held back for a sync; `turns` sends the first from the raft
-//! thread's turn and the second from the log thread's, in exchange for its `Persisted`. `network` decides what becomes of
-//! it, and `schedule` when it arrives.
+//! A failing run prints its last events, the status of each member (`trace`) and a `picture` of its last minute. It is then
+//! reduced to the faults that it needs (`shrink`), and the printed command replays it with a full trace. Find the line where
+//! the offending entry `is decided`, and read backwards for elections, partitions and restarts.
 
 pub mod disk;
 pub mod invariants;
@@ -57,8 +48,10 @@ mod member;
 mod network;
 mod peers;
 mod picture;
+mod probe;
 mod start;
 mod trace;
+mod volume;
 
 mod archives;
 mod clients;
@@ -67,6 +60,7 @@ mod holders;
 mod nemesis;
 mod newcomers;
 mod operator;
+mod requests;
 mod shrink;
 mod tenants;
 mod turns;

@@ -2,11 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conclave_server::{
-    engine::MemoryEngine,
-    node::{Input, log},
-    types::MemberId,
-};
+use conclave_server::{engine::MemoryEngine, node::log, types::MemberId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -292,7 +288,7 @@ impl World {
             return;
         }
         let number = self.number();
-        let has_a_log = |machine: &Machine| machine.is_up() && !machine.place.asks;
+        let has_a_log = |machine: &Machine| machine.is_up() && machine.joining.is_none();
         let up = (0..self.machines.len()).filter(|place| has_a_log(&self.machines[*place]));
         let doomed: BTreeSet<_> = up.collect();
         doomed.iter().for_each(|place| self.machines[*place].disk.die_in_next_sync(FOLDER));
@@ -327,7 +323,7 @@ impl World {
         if self.options.crashes && self.rng.random_ratio(1, 4) {
             // The store flushes by itself too, when its buffers are full.
             if self.rng.random() {
-                self.machines[member].member.as_ref().expect("it installs").flush();
+                self.machines[member].flush();
             }
             self.crash(member, "crashes while it installs");
         }
@@ -411,8 +407,7 @@ impl World {
             && let Some(member) = &mut self.machines[place].member
         {
             self.counts.transfers += 1;
-            let input = if self.rng.random() { Input::TransferLeader(to) } else { Input::Abdicate };
-            member.input(input);
+            member.node.transfer_leadership(self.rng.random::<bool>().then_some(to));
             self.note(format_args!("m{leader} hands leadership over, perhaps to m{to}"));
             self.wake(place);
         }
@@ -422,6 +417,6 @@ impl World {
 impl World {
     fn changes_are_under_way(&self) -> bool {
         let waits = |pending: &super::clients::Pending| pending.is_change();
-        self.pending.values().any(waits)
+        self.pending().any(waits)
     }
 }

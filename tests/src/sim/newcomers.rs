@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use conclave_server::{
-    node::{Input, JoinAnswer, JoinAsk, Roster, Ticket},
+    node::{Claim, JoinAnswer, JoinAsk},
     types::MemberId,
 };
 use rand::RngExt;
@@ -14,10 +14,8 @@ use super::{
     clients::{Asked, Asker, Pending},
     disk::SimDisk,
     machine::Machine,
-    member::{Died, TICKETS},
     schedule::Task,
     seen::Seen,
-    start::{claim, found},
     world::World,
 };
 
@@ -25,8 +23,6 @@ use super::{
 const ASK_AGAIN_US: u64 = 1_000_000;
 /// `server::members::LAST_WORDS`.
 const LAST_WORDS_US: u64 = 1_000_000;
-/// How often a process looks for members that it has no connection to: the longest pause of `peer`'s dialers.
-const DIAL_US: u64 = 1_000_000;
 /// Machines of removed members that are kept with their data, to be started by mistake.
 const KEPT: usize = 4;
 
@@ -44,11 +40,10 @@ impl World {
     /// A newcomer's process asks some member.
     pub(super) fn join(&mut self, place: usize) {
         let machine = &self.machines[place];
-        let claim = match claim(machine) {
-            Err(Died) => return self.died(place),
-            // It ran before.
-            Ok(None) => return self.open_folder(place),
-            Ok(Some(claim)) => claim,
+        let claim = match machine.joining.as_ref().and_then(|opening| opening.claim()) {
+            None => return,
+            Some(Claim::Unknown) => None,
+            Some(Claim::Known { member, incarnation, .. }) => Some((member, incarnation)),
         };
         let (id, life, peer_urls) = (machine.id, machine.life, machine.place.listens.clone());
         let reached = |other: &usize| {
@@ -61,11 +56,7 @@ impl World {
         }
         let member = asked[self.rng.random_range(0..asked.len())];
         let ask = JoinAsk { peer_urls, claim };
-        let running = self.machines[member].member.as_ref().expect("it serves");
-        if let Some(answer) = ask.has_claimed(&running.state.read_view().view) {
-            return self.newcomer_told(place, life, true, answer);
-        }
-        self.ask_leader(Pending { by: Asker::Newcomer { place, life }, member, asked: Asked::Who(ask) });
+        self.submit(Pending { by: Asker::Newcomer { place, life }, member, asked: Asked::Who(ask) });
     }
 
     /// Nobody could say, or nobody said it.
@@ -81,18 +72,15 @@ impl World {
         }
         match answer {
             JoinAnswer::Expected { let_in, .. } if claimed => {
-                machine.place.let_in = Some(let_in);
+                let opening = machine.joining.take().expect("it asked to join");
                 self.counts.let_in += 1;
                 self.note(format_args!("m{} is let in", place + 1));
-                self.open_folder(place);
+                self.prepare(place, opening.let_in(let_in));
             }
             JoinAnswer::Expected { member, .. } => {
                 assert_eq!(member, machine.id, "each machine has addresses of its own");
-                let drawn = self.rng.random();
-                match found(&self.machines[place], self.cluster, member, drawn) {
-                    Ok(()) => self.join(place),
-                    Err(Died) => self.died(place),
-                }
+                let opening = machine.joining.take().expect("it asked to join");
+                self.opened(place, opening.found(self.cluster, member));
             }
             JoinAnswer::Taken(member) => self.is_turned_away(place, member),
             JoinAnswer::Unknown(_) => {
@@ -125,19 +113,6 @@ impl World {
         self.note(format_args!("m{member} is turned away: another folder came under its id, or it was removed"));
     }
 
-    /// What the state says of the members now is heard by the room `peer`.
-    pub(super) fn follow_roster(&mut self, place: usize) {
-        let machine = &self.machines[place];
-        let (Some(member), Some(doors)) = (&machine.member, &machine.doors) else { return };
-        let roster = Roster::of(&member.state.read_view().view);
-        let (me, removed) = (machine.id, roster.removed.clone());
-        doors.gate().follow(roster);
-        for other in removed.iter().filter(|other| **other != me) {
-            self.disconnect((me, *other));
-            self.disconnect((*other, me));
-        }
-    }
-
     /// Another member says that this one was removed.
     pub(super) fn is_to_leave(&mut self, place: usize) {
         let machine = &mut self.machines[place];
@@ -153,9 +128,7 @@ impl World {
         let id = self.machines[place].id;
         assert!(self.judge.truth().table().removed.contains(&id), "m{id} ends as removed, and was not");
         let machine = &mut self.machines[place];
-        if let Some(member) = &machine.member {
-            member.flush();
-        }
+        machine.flush();
         let ran = machine.stop();
         machine.disk.kill();
         machine.engine = machine.engine.crash(&mut self.rng);
@@ -198,41 +171,6 @@ impl World {
         self.counts.came_back += 1;
         self.note(format_args!("m{} is started again, though it was removed", place + 1));
         self.schedule.after(0, Task::Start(place));
-    }
-
-    /// A process dials all that it knows of.
-    pub(super) fn dial(&mut self, place: usize) {
-        let (id, life) = (self.machines[place].id, self.machines[place].life);
-        let table = self.judge.truth().table();
-        if self.healing && table.removed.contains(&id) && !self.machines[place].can_learn(&self.voters_there()) {
-            // Nobody whom it knows can tell it; whoever removed it stops it.
-            return self.leave(place);
-        }
-        let Some(doors) = &self.machines[place].doors else { return };
-        let others: Vec<_> = doors.gate().addresses().into_keys().filter(|other| *other != id).collect();
-        for other in others {
-            self.reaches(id, other);
-            if self.machines[place].life != life {
-                return;
-            }
-        }
-        self.schedule.after(DIAL_US, Task::Dial { member: place, life });
-    }
-
-    /// What needs the leader's word, unless the asked member may answer alone.
-    pub(super) fn ask_leader(&mut self, pending: Pending) {
-        let ticket = self.number() * TICKETS;
-        let (member, ask) = (pending.member, pending.lease_ask(Ticket(ticket)));
-        self.wait(ticket, pending);
-        let running = self.machines[member].member.as_mut().expect("it serves");
-        if running.reads_are_local() {
-            return self.complete(ticket);
-        }
-        running.input(match ask {
-            Some(ask) => Input::AskLeases(vec![ask]),
-            None => Input::Read(vec![Ticket(ticket)]),
-        });
-        self.wake(member);
     }
 
     /// Machines of the cluster: those that were taken away, or ended for ever, are none.

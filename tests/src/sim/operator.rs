@@ -60,7 +60,7 @@ impl World {
         let op = self.number();
         self.see(&Seen::Called(op, Call::Members));
         self.operators.busy[operator] = true;
-        self.ask_leader(Pending { by: Asker::Operator(operator), member, asked: Asked::Members { op } });
+        self.submit(Pending { by: Asker::Operator(operator), member, asked: Asked::Members { op } });
     }
 
     fn clear_an_alarm(&mut self) -> Option<Kind> {
@@ -140,7 +140,6 @@ impl World {
         let rate = if self.options.drift { self.rng.random_range(800..=1_200) } else { 1_000 };
         let engine = MemoryEngine::new(self.rng.random());
         let mut machine = Machine::new(MemberId(place as u64 + 1), self.cluster, engine, rate);
-        machine.forgetful = self.options.forgetful;
         machine.place = Place { newcomer: true, ..machine.place };
         self.machines.push(machine);
         let delay = self.rng.random_range(0..5_000_000);

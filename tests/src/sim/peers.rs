@@ -1,16 +1,24 @@
 //! Who talks to whom: the judgement of the room `peer` at both ends of each connection, and what comes of it. A message
 //! travels only between members that let each other in.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_server::{
-    node::Input,
-    peer::{Gate, Greeted, Greetings, Purpose, Unmet},
+    node::{Lane, Message, MessageKind, Outbox, Prepared, Roster, StartError, Transport, datadir::note_members},
+    peer::{Gate, Greeted, Greetings, Me, Purpose, Unmet},
     types::{LogIndex, MemberId},
 };
 use rand::RngExt;
+use tokio::sync::watch;
 
-use super::{disk::SimFolder, machine::Machine, network::Link, schedule::Task, seen::Seen, world::World};
+use super::{
+    disk::SimFolder,
+    network::Link,
+    schedule::Task,
+    seen::Seen,
+    volume::{ROOT, SimVolume},
+    world::World,
+};
 
 /// `peer`'s pauses between attempts to connect.
 const LEAST_PAUSE_US: u64 = 50_000;
@@ -24,11 +32,22 @@ const AGAIN_US: u64 = 10_000_000;
 pub(super) struct Doors {
     gate: Gate<SimFolder>,
     greetings: Greetings,
+    transport: Transport,
+    roster: watch::Receiver<Roster>,
+    /// The connections that this process opened, each with the `life` of the process at the other end.
+    connections: BTreeMap<MemberId, (Arc<Outbox>, u64)>,
 }
 
 impl Doors {
-    pub(super) fn new(gate: Gate<SimFolder>, greetings: Greetings) -> Self {
-        Self { gate, greetings }
+    pub(super) fn new(prepared: &Prepared<SimVolume>, level: u32) -> Result<Self, StartError> {
+        let (identity, transport) = (prepared.identity(), prepared.transport());
+        let me = Me { cluster: identity.cluster, member: identity.member, incarnation: identity.incarnation, level };
+        let mut roster = transport.roster();
+        roster.mark_changed();
+        let known = roster.borrow().clone();
+        let greetings = Greetings::new(known.members.keys().copied().filter(|other| *other != me.member).collect());
+        let gate = Gate::new(me, known, prepared.named(), prepared.known_peers()?);
+        Ok(Self { gate, greetings, transport, roster, connections: BTreeMap::new() })
     }
 
     pub(super) fn gate(&self) -> &Gate<SimFolder> {
@@ -40,49 +59,127 @@ impl Doors {
     }
 }
 
-/// Connections that are open, by who dialled whom, with the processes at both ends.
-#[derive(Default)]
-pub(super) struct Connections(BTreeMap<Link, (u64, u64)>);
+impl World {
+    fn is_connected(&self, (from, to): Link) -> bool {
+        let doors = self.machines[Self::place(from)].doors.as_ref();
+        let connection = doors.and_then(|doors| doors.connections.get(&to));
+        connection.is_some_and(|(_, life)| *life == self.machines[Self::place(to)].life)
+    }
 
-impl Machine {
-    /// Where its log ends, for a hello.
-    fn last(&self) -> LogIndex {
-        match (&self.member, &self.prepared) {
-            (Some(member), _) => member.reader.last_index(),
-            (None, Some(prepared)) => prepared.last(),
-            (None, None) => LogIndex(0),
+    /// Connects one member to another unless it is connected already. Returns whether there is a connection.
+    pub(super) fn reaches(&mut self, from: MemberId, to: MemberId) -> bool {
+        if self.is_connected((from, to)) {
+            return true;
+        }
+        self.disconnect((from, to));
+        self.connect(from, to)
+    }
+
+    fn disconnect(&mut self, (from, to): Link) {
+        let Some(doors) = &mut self.machines[Self::place(from)].doors else { return };
+        let Some((outbox, _)) = doors.connections.remove(&to) else { return };
+        Lane::ALL.into_iter().for_each(|lane| doors.transport.close(&outbox, lane));
+        self.schedule.after(self.rng.random_range(LEAST_PAUSE_US / 2..LEAST_PAUSE_US), Task::Redial(from, to));
+        self.wake(Self::place(from));
+    }
+
+    /// A process dials all members that it knows.
+    pub(super) fn dial(&mut self, place: usize) {
+        let (id, life) = (self.machines[place].id, self.machines[place].life);
+        let table = self.judge.truth().table();
+        if self.healing && table.removed.contains(&id) && !self.machines[place].can_learn(&self.voters_there()) {
+            // No member that it knows can report its removal, so the operator stops it.
+            return self.leave(place);
+        }
+        let Some(doors) = &self.machines[place].doors else { return };
+        let others = doors.gate.addresses().into_keys().filter(|other| *other != id);
+        // An outbox returns proposals as unsent while it has no connection.
+        let outboxes: Vec<_> = others.map(|other| doors.transport.outbox(other)).collect();
+        for outbox in outboxes {
+            self.reaches(id, outbox.member());
+        }
+        self.schedule
+            .after(self.rng.random_range(LEAST_PAUSE_US..LONGEST_PAUSE_US), Task::Dial { member: place, life });
+    }
+
+    /// Passes a changed member list on to the peer gate and to the disk.
+    pub(super) fn follow_roster(&mut self, place: usize) {
+        let machine = &mut self.machines[place];
+        let changed = |doors: &&mut Doors| doors.roster.has_changed().unwrap_or_default();
+        let Some(doors) = machine.doors.as_mut().filter(changed) else { return };
+        let (me, roster) = (machine.id, doors.roster.borrow_and_update().clone());
+        doors.gate.follow(roster.clone());
+        if note_members(&machine.disk.folder(ROOT), self.cluster, &roster).is_err() && machine.disk.is_off() {
+            return self.died(place);
+        }
+        for other in roster.removed {
+            self.disconnect((me, other));
+            self.disconnect((other, me));
         }
     }
-}
 
-impl World {
-    /// Whether there is a connection on which a message from one member to the other can be sent. A process dials again
-    /// whenever it may, so whoever can be reached is.
-    pub(super) fn reaches(&mut self, from: MemberId, to: MemberId) -> bool {
-        let lives = (self.machines[Self::place(from)].life, self.machines[Self::place(to)].life);
-        self.connections.0.get(&(from, to)) == Some(&lives) || self.connect(from, to)
+    /// Moves the messages in a process's outboxes to the network.
+    pub(super) fn transmit(&mut self, place: usize) {
+        let mut messages = Vec::new();
+        for (outbox, _) in self.machines[place].doors.iter().flat_map(|doors| doors.connections.values()) {
+            outbox.take(Lane::Append, usize::MAX, &mut messages);
+            outbox.take(Lane::Control, usize::MAX, &mut messages);
+        }
+        messages.into_iter().for_each(|message| self.send(&message));
     }
 
-    pub(super) fn disconnect(&mut self, link: Link) {
-        self.connections.0.remove(&link);
-    }
-
-    /// A first start asks all others.
-    pub(super) fn greet(&mut self, place: usize) {
-        let id = self.machines[place].id;
-        let life = self.machines[place].life;
-        for other in self.ids().into_iter().filter(|other| *other != id) {
-            self.connect(id, other);
-            if self.machines[place].life != life {
-                return;
+    fn send(&mut self, message: &Message) {
+        let (now_us, link) = (self.schedule.now_us(), (message.from, message.to));
+        self.see(&Seen::Sent(message.clone()));
+        self.counts.forwarded += if message.kind == MessageKind::Propose { message.entries.len() as u64 } else { 0 };
+        let arrivals = if self.is_connected(link) {
+            self.network.send(message, now_us, &self.options, &mut self.rng, &mut self.counts)
+        } else {
+            self.counts.messages_lost += 1;
+            Vec::new()
+        };
+        if arrivals.is_empty() {
+            self.trace.message(now_us, message, " is lost");
+            match self.rng.random_range(0..16) {
+                // An unreachable member can look as if its process had ended, although it still leads.
+                0 => self.connection_refused(link),
+                1..4 => self.disconnect(link),
+                _ => {}
             }
         }
-        let machine = &self.machines[place];
-        if machine.doors.as_ref().is_some_and(Doors::let_in_by_all) {
-            return self.run_raft(place);
+        let incarnation = self.machines[Self::place(message.to)].incarnation;
+        for at in arrivals {
+            self.schedule.at(at, Task::Deliver(Box::new(message.clone()), incarnation));
         }
-        let pause = self.rng.random_range(LEAST_PAUSE_US..LONGEST_PAUSE_US);
-        self.schedule.after(pause, Task::Greet { member: place, life });
+    }
+
+    pub(super) fn deliver(&mut self, message: Box<Message>, incarnation: u64) {
+        let place = Self::place(message.to);
+        if self.network.is_cut(&message) || self.machines[place].incarnation != incarnation {
+            self.counts.messages_lost += 1;
+        } else if self.is_paused(place) {
+            self.put_off(place, Task::Deliver(message, incarnation));
+        } else if let Some(doors) = &self.machines[place].doors {
+            self.counts.messages += 1;
+            self.trace.message(self.schedule.now_us(), &message, "");
+            doors.transport.deliver(vec![*message]);
+            self.wake(place);
+        }
+    }
+
+    /// The other members notice that a process has ended.
+    pub(super) fn missed(&mut self, gone: MemberId) {
+        for other in self.ids().into_iter().filter(|other| *other != gone) {
+            self.connection_refused((other, gone));
+        }
+    }
+
+    fn connection_refused(&mut self, (from, to): Link) {
+        self.disconnect((from, to));
+        if let Some(doors) = &self.machines[Self::place(from)].doors {
+            doors.transport.missed(to);
+            self.wake(Self::place(from));
+        }
     }
 
     /// Both ends judge each other. False: there is no connection. Either end may die of it.
@@ -93,15 +190,15 @@ impl World {
             return false;
         }
         let (caller, called) = (&self.machines[here], &self.machines[there]);
-        let last = caller.last();
         let (Some(mine), Some(theirs)) = (&caller.doors, &called.doors) else { return false };
         let addresses = mine.gate.addresses();
         let urls = addresses.get(&to).map(Vec::as_slice).unwrap_or_default();
         if !urls.iter().any(|url| called.place.listens.contains(url)) {
             return false;
         }
+        let last = mine.transport.last();
         let hello = mine.gate.hello(to, Purpose::Control, last);
-        let judged = theirs.gate.judge(&hello, called.last());
+        let judged = theirs.gate.judge(&hello, theirs.transport.last());
         if called.disk.is_off() {
             self.died(there);
             return false;
@@ -113,10 +210,13 @@ impl World {
             self.note(format_args!("m{to} refuses m{member}: {why:?}"));
         } else {
             self.offers(there, from, last);
+            // An incoming connection makes a member dial back at once.
+            self.schedule.after(self.options.network_us, Task::Redial(to, from));
         }
         if self.options.loss && self.rng.random_ratio(1, ANSWER_LOST_ONE_IN) {
             return false;
         }
+        let life = self.machines[there].life;
         let caller = &mut self.machines[here];
         let heard = caller.doors.as_ref().expect("looked at above").gate.hear(to, &judged.reply);
         if caller.disk.is_off() {
@@ -127,8 +227,9 @@ impl World {
             Ok((admitted, last)) => {
                 let doors = caller.doors.as_mut().expect("looked at above");
                 doors.greetings.accepted(admitted.member());
-                let lives = (caller.life, self.machines[there].life);
-                self.connections.0.insert((from, to), lives);
+                let outbox = doors.transport.outbox(to);
+                Lane::ALL.into_iter().for_each(|lane| outbox.open(lane));
+                doors.connections.insert(to, (outbox, life));
                 self.counts.connections += 1;
                 self.offers(here, to, last);
                 true
@@ -150,8 +251,8 @@ impl World {
     }
 
     fn offers(&mut self, place: usize, member: MemberId, last: LogIndex) {
-        if let Some(running) = &mut self.machines[place].member {
-            running.input(Input::PeerOffers { member, last });
+        if let Some(doors) = &self.machines[place].doors {
+            doors.transport.offers(member, last);
             self.wake(place);
         }
     }

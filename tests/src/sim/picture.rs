@@ -9,7 +9,7 @@
 
 use std::fmt::Write as _;
 
-use super::{start::Prepared, world::World};
+use super::world::World;
 
 const COLUMN_US: u64 = 250_000;
 /// Half a minute in a row, and a time above every fifth second.
@@ -65,7 +65,7 @@ impl World {
             None if machine.is_gone() => ' ',
             None if !machine.is_up() => '.',
             _ if self.is_paused(place) => 'z',
-            None if machine.prepared.as_ref().is_some_and(Prepared::is_ill) => 'r',
+            None if machine.recovery.is_some() => 'r',
             None => 'w',
             Some(member) if member.standing.leading => ['L', 'l'][usize::from(is_cut)],
             Some(member) if member.standing.leader.is_some() => ['-', '~'][usize::from(is_cut)],

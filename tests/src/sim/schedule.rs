@@ -17,10 +17,11 @@ pub(super) enum Thread {
     Apply,
     Watch,
     Reclaim,
+    Feeder,
 }
 
 impl Thread {
-    pub(super) const COUNT: usize = 6;
+    pub(super) const COUNT: usize = 7;
 }
 
 /// Something that is due. What concerns a process names its life, so that it dies with it.
@@ -40,13 +41,10 @@ pub(super) enum Task {
     Missed(MemberId),
     /// To the process that runs with this incarnation.
     Deliver(Box<Message>, u64),
-    /// Whoever lost what was synced asks the others again.
-    Recover {
-        member: usize,
-        life: u64,
-    },
-    /// A first start asks the other members again.
-    Greet {
+    /// A member dials another one again after their connection broke.
+    Redial(MemberId, MemberId),
+    /// The next step of a start-up that waits for other members.
+    ContinueStart {
         member: usize,
         life: u64,
     },
@@ -70,7 +68,7 @@ pub(super) enum Task {
     /// A client makes its next request.
     Client(usize),
     /// A handler goes on with what it waited for.
-    Complete(u64),
+    Poll(u64),
     /// A client has waited long enough.
     TimeOut(u64),
     Watcher(usize),

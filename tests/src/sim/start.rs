@@ -1,374 +1,195 @@
-//! A start: from what is on a machine's disk to a member. In two parts, as the server's: what is opened before raft runs,
-//! with which a first start waits for the other members, and raft.
+//! Starts a process on a machine: builds its configuration, and schedules the steps of the server's start-up.
 
-use std::collections::BTreeSet;
+use std::{sync::Arc, time::Duration};
 
 use conclave_server::{
-    engine::Engine,
-    members::{self, Member as MemberRecord},
+    engine::EngineOptions,
     node::{
-        self, Driver, DriverConfig, Elections, FeedConfig, Identity, Incoming, Install, LetIn, Message, Mismatch,
-        Recovering, Remains, Roster, Staging, StagingFailed, StateFacts,
-        datadir::{self, KnownPeers},
-        log::{self, HardState, LogIo, LogOptions, LogReader, LogStore, OpenError, Recovered, Ruin},
+        Care, FeedConfig, Host, InitialMember, KeepLog, Mode, NodeConfig, Opening, StartError,
+        log::{HardState, Recovered},
     },
-    peer::{Gate, Greetings, Me},
-    snapshot::{Refusal, ToReceiver, ToSender},
     state::State,
-    types::{ClusterId, LogIndex, MemberId},
+    types::MemberId,
 };
+use rand::RngExt;
 
 use super::{
-    disk::SimFolder,
-    machine::Machine,
-    member::{ARCHIVES, Died, ELECTION_MS, FOLDER, LOG, Member, Parts, TIMEOUT_MS, slot},
-    seen::Started,
+    member::{Member, SEGMENT_BYTES, slot},
+    options::Options,
+    oracle::{contents, hashed},
+    peers::Doors,
+    probe::Probe,
+    schedule::{Task, Thread},
+    seen::{Seen, Started},
+    volume::{ROOT, SimVolume},
+    world::World,
 };
 
-/// The member's own folder, with its identity and those that it knows.
-pub(super) const ROOT: &str = "root";
+/// How often a start-up that waits for other members is stepped.
+const POLL_INTERVAL_US: u64 = 50_000;
+/// So little log that a follower which is briefly away needs a snapshot.
+const KEEP_LITTLE: KeepLog = KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
 
-/// What the machines of a cluster are told when they are started.
-#[derive(Clone, Copy)]
-pub(super) struct StartLine<'a> {
-    pub(super) cluster: ClusterId,
-    pub(super) first: &'a [MemberRecord],
-    /// For the incarnation, if one is to be drawn.
-    pub(super) drawn: u64,
-    pub(super) chunk_bytes: usize,
-    /// What the cluster told it when it let it in.
-    pub(super) let_in: Option<&'a LetIn>,
+/// The member at `http://mN:2380` has ID N, which keeps traces readable.
+fn member_id(peer_urls: &[String], _token: &str) -> MemberId {
+    let number = peer_urls[0].trim_start_matches("http://m").trim_end_matches(":2380");
+    MemberId(number.parse().expect("the URL of an initial member"))
 }
 
-/// `node::Prepared` on a simulated machine.
-pub(super) struct Prepared {
-    identity: datadir::Identity,
-    engine: Engine,
-    state: State,
-    staging: Staging<SimFolder>,
-    found: Found,
-    /// All members, this one among them.
-    members: Vec<MemberRecord>,
-    named: Vec<(MemberId, Vec<String>)>,
-    chunk_bytes: usize,
-}
-
-enum Found {
-    Whole(Box<Whole>),
-    /// Others have to help first, and did not yet.
-    Ill {
-        recovering: Box<Recovering>,
-        applied: LogIndex,
-    },
-}
-
-struct Whole {
-    log: LogStore<SimFolder>,
-    recovered: Recovered,
-    /// The members of the cluster as it is first made; none if the member has state already.
-    first: Option<Vec<MemberRecord>>,
-    reinstalled: bool,
-    healed: bool,
-}
-
-/// Why log and state cannot be used as they are.
-enum Ailment {
-    Died,
-    Log(String),
-    State(String),
-}
-
-impl From<StagingFailed> for Ailment {
-    fn from(_: StagingFailed) -> Self {
-        Self::Died
+impl World {
+    /// The flags of a machine's process. They are the same at every start.
+    fn config(&self, place: usize) -> NodeConfig {
+        let machine = &self.machines[place];
+        let name = format!("m{}", machine.id);
+        let client_url = format!("http://{name}:2379");
+        let initial = self
+            .first
+            .iter()
+            .map(|member| InitialMember { name: format!("m{}", member.id), peer_urls: member.peer_urls.clone() });
+        let forgetful = FeedConfig { keep_bytes: 0, piece_entries: 4 };
+        NodeConfig {
+            mode: if machine.place.newcomer { Mode::Join } else { Mode::Found },
+            initial: Ok(initial.collect()),
+            log_segment_bytes: SEGMENT_BYTES,
+            max_request_bytes: SEGMENT_BYTES as usize / 2,
+            keep_log: match self.options {
+                Options { log_cuts: false, .. } => KeepLog { entries: u64::MAX, ..KeepLog::DEFAULT },
+                Options { archives: false, .. } => KeepLog { entries: 500, ..KeepLog::DEFAULT },
+                _ => KEEP_LITTLE,
+            },
+            care: Care { scrub: Duration::ZERO, heals: true },
+            host: Host {
+                simulator: Some(machine.probe.clone()),
+                level: machine.level,
+                member_id,
+                feed: if self.options.forgetful { forgetful } else { FeedConfig::default() },
+                snapshot_chunk_bytes: self.options.chunk_bytes,
+                watch_buffer_bytes: 3_000,
+            },
+            ..NodeConfig::sole(ROOT.into(), &name, &machine.place.listens[0], &client_url, EngineOptions::default())
+        }
     }
-}
 
-/// What a start found.
-pub(super) struct StartedMember {
-    pub(super) member: Member,
-    pub(super) torn: bool,
-    pub(super) unfinished: bool,
-    /// A crash had cut an installation short.
-    pub(super) reinstalled: bool,
-    pub(super) first: bool,
-    /// The others helped, and are to be told that it worked.
-    pub(super) healed: Option<Vec<Message>>,
-    pub(super) seen: Started,
-}
+    /// Starts a process, unless one is running.
+    pub(super) fn start(&mut self, place: usize) {
+        let machine = &mut self.machines[place];
+        if machine.is_up() || machine.refuses || machine.is_gone() {
+            return;
+        }
+        machine.life += 1;
+        machine.scheduled = Default::default();
+        machine.probe = Arc::new(Probe::new(self.rng.random()));
+        let mounted = SimVolume::mount(machine).map_err(StartError::from);
+        self.opened(place, mounted.and_then(|mounted| Opening::new(self.config(place), mounted)));
+    }
 
-impl Prepared {
-    /// Opens or founds the member, as `node::start` does.
-    ///
-    /// # Panics
-    /// If the member refuses to start: nothing that a crash may leave is a reason to.
-    pub(super) fn open(machine: &mut Machine, line: StartLine<'_>) -> Result<Self, Died> {
-        let id = machine.id;
-        let identity = identity(machine, line)?;
-        let engine = Engine::from(machine.engine.clone());
-        let mut state = State::open(engine.clone());
-        let staging = Staging::open(machine.disk.folder(ARCHIVES), line.cluster).map_err(|_| Died)?;
-        let mut staging = staging.in_chunks_of(line.chunk_bytes);
-        let found = match take_up(machine, line.first, &mut state, &mut staging) {
-            Ok(whole) => Found::Whole(Box::new(whole)),
-            Err(ailment) => {
-                let (stateless, why) = match ailment {
-                    Ailment::Died => return Err(Died),
-                    Ailment::Log(why) => (false, why),
-                    Ailment::State(why) => (true, why),
-                };
-                assert!(machine.before_loss.is_some(), "m{id} lost something, and its disk did not: {why}");
-                let ruin = match Ruin::look(machine.disk.folder(FOLDER), identity.incarnation) {
-                    Ok(ruin) => ruin,
-                    Err(OpenError::Failed(_)) => return Err(Died),
-                    Err(other) => panic!("m{id} cannot recover: {other}"),
-                };
-                let known = if state.conf_state().is_empty() { line.first.to_vec() } else { table(&state) };
-                let others = known.iter().map(|member| member.id).filter(|other| *other != id).collect();
-                let remains = Remains::of(id, others, ruin.hard_state, &state, stateless);
-                let remains = remains.expect("the HardState is whole");
-                let applied = remains.applied.map_or(LogIndex(0), |(index, _)| index);
-                Found::Ill { recovering: Box::new(Recovering::new(remains, line.drawn)), applied }
+    /// Continues with a locked directory. A new member must join the cluster first.
+    pub(super) fn opened(&mut self, place: usize, opening: Result<Opening<SimVolume>, StartError>) {
+        match opening {
+            Ok(opening) if opening.claim().is_some() => {
+                self.machines[place].joining = Some(opening);
+                self.join(place);
             }
+            Ok(opening) => self.prepare(place, opening),
+            Err(error) => self.start_failed(place, &error),
+        }
+    }
+
+    /// Opens the log and the store, and starts to dial the other members.
+    pub(super) fn prepare(&mut self, place: usize, opening: Opening<SimVolume>) {
+        self.sync_clock(place);
+        let machine = &mut self.machines[place];
+        let (flushed, _) = State::persisted(&machine.engine.clone().into());
+        let opened = opening.prepare().and_then(|prepared| Ok((Doors::new(&prepared, machine.level)?, prepared)));
+        let (doors, prepared) = match opened {
+            Ok(opened) => opened,
+            Err(error) => return self.start_failed(place, &error),
         };
-        let members = match &found {
-            Found::Whole(whole) if whole.first.is_some() => whole.first.clone().expect("just seen"),
-            Found::Ill { .. } if state.conf_state().is_empty() => line.first.to_vec(),
-            _ => table(&state),
+        self.counts.archives_redone += u64::from(prepared.opened_log().is_some_and(|log| log.base.0 > flushed));
+        (machine.incarnation, machine.initialised) = (prepared.identity().incarnation, prepared.identity().initialised);
+        let (id, life, recovery) = (machine.id, machine.life, prepared.recovery());
+        machine.recovery = prepared.begin_recovery();
+        (machine.doors, machine.prepared) = (Some(doors), Some(prepared));
+        if let Some(why) = recovery.as_ref().map(|recovery| recovery.why()) {
+            assert!(machine.before_loss.is_some(), "m{id} lost data although its disk is intact: {why}");
+            self.counts.recovering += 1;
+            self.note(format_args!("m{id} has lost synced data and starts a recovery"));
+        }
+        self.schedule.after(0, Task::Dial { member: place, life });
+        self.continue_start(place);
+    }
+
+    /// Steps a start-up that may have to wait for the other members.
+    pub(super) fn continue_start(&mut self, place: usize) {
+        self.sync_clock(place);
+        let machine = &mut self.machines[place];
+        let (Some(prepared), Some(doors)) = (&mut machine.prepared, &machine.doors) else { return };
+        if let Some(begin) = machine.recovery.as_mut().and_then(|recovery| recovery.step(Duration::ZERO))
+            && let Err(error) = prepared.finish_recovery(machine.recovery.take().expect("it just stepped"), begin)
+        {
+            return self.start_failed(place, &error);
+        }
+        if machine.recovery.is_some() || (prepared.must_greet() && !doors.let_in_by_all()) {
+            self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: place, life: machine.life });
+            return self.transmit(place);
+        }
+        self.run_raft(place);
+    }
+
+    fn run_raft(&mut self, place: usize) {
+        let machine = &mut self.machines[place];
+        let prepared = machine.prepared.take().expect("start-up is in progress");
+        let log = prepared.opened_log().expect("recovery is complete").clone();
+        let member = match prepared.assemble() {
+            Ok((replica, _)) => Member::new(replica),
+            Err(error) => return self.start_failed(place, &error),
         };
-        let named = line.let_in.map(|let_in| let_in.members.clone()).unwrap_or_default();
-        Ok(Self { identity, engine, state, staging, found, members, named, chunk_bytes: line.chunk_bytes })
+        self.counts.first_starts += u64::from(!std::mem::replace(&mut machine.initialised, true));
+        self.see_start(place, &member, &log);
+        let machine = &mut self.machines[place];
+        machine.member = Some(member);
+        // An earlier process may have completed the recovery and died before it started Raft.
+        if machine.before_loss.is_some() && machine.has_begun_anew() {
+            self.counts.recovered += 1;
+            machine.before_loss = None;
+            let id = machine.id;
+            self.see(&Seen::Recovered(id));
+        }
+        self.wake_thread(place, Thread::Raft);
+        self.wake_thread(place, Thread::Reclaim);
+        self.follow_roster(place);
     }
 
-    /// What it offers in a hello.
-    pub(super) fn last(&self) -> LogIndex {
-        match &self.found {
-            Found::Whole(whole) => whole.recovered.last,
-            Found::Ill { .. } => LogIndex(0),
+    /// Shows the judge what the member found on its disk.
+    fn see_start(&mut self, place: usize, member: &Member, opened: &Recovered) {
+        let (id, incarnation, state) = (self.machines[place].id, self.machines[place].incarnation, member.state());
+        let Recovered { hard_state: HardState { term, vote, .. }, base, first, last, .. } = *opened;
+        let read = || member.node.log().read(first, last.next(), u64::MAX).expect("the log was just opened");
+        let log: Vec<_> = if first <= last { read().iter().map(slot).collect() } else { Vec::new() };
+        let applied = state.applied().0;
+        self.counts.torn_tails += u64::from(opened.torn.is_some());
+        let torn = if opened.torn.is_some() { ", incomplete write truncated" } else { "" };
+        self.note(format_args!(
+            "m{id} starts: term {term}, log after {} up to {last}, applied {applied}{torn}",
+            base.0
+        ));
+        self.see(&Seen::Started(Started { member: id, incarnation, term, vote, base, log, applied }));
+        if state.unfinished().is_none() {
+            self.see(&Seen::Restored(contents(id, state)));
+            self.see(&hashed(id, state));
         }
     }
 
-    pub(super) fn is_ill(&self) -> bool {
-        matches!(self.found, Found::Ill { .. })
-    }
-
-    /// `node::Prepared::must_greet`.
-    fn must_greet(&self) -> bool {
-        !self.identity.initialised && self.named.is_empty() && self.members.len() > 1
-    }
-
-    /// Whom this process lets in, and what the others said to it.
-    pub(super) fn doors(&self, machine: &Machine) -> Result<(Gate<SimFolder>, Greetings), Died> {
-        let known = KnownPeers::open(machine.disk.folder(ROOT)).map_err(|_| Died)?;
-        let datadir::Identity { cluster, member, incarnation, .. } = self.identity;
-        let me = Me { cluster, member, incarnation, level: machine.level };
-        let others = self.members.iter().map(|other| other.id).filter(|other| *other != member);
-        let asked = if self.must_greet() { others.collect() } else { BTreeSet::new() };
-        let gate = Gate::new(me, self.roster(), self.named.iter().cloned().collect(), known);
-        Ok((gate, Greetings::new(asked)))
-    }
-
-    /// What the room `peer` begins with.
-    fn roster(&self) -> Roster {
-        match &self.found {
-            Found::Whole(whole) if whole.first.is_none() => Roster::of(&self.state.read_view().view),
-            _ => Roster { members: self.members.iter().map(MemberRecord::address).collect(), ..Roster::default() },
+    /// Only an injected disk fault or an outdated binary may prevent a start.
+    fn start_failed(&mut self, place: usize, error: &StartError) {
+        let machine = &mut self.machines[place];
+        if let StartError::Level { agreed, .. } = *error {
+            machine.level = agreed;
+            self.counts.old_binaries_rejected += 1;
+            return self.crash(place, "exits because its feature level is too low, and is upgraded");
         }
+        let is_injected = machine.disk.is_off() || error.exit().1.starts_with("disk-");
+        assert!(is_injected, "seed {}: m{} cannot start: {error}", self.seed, machine.id);
+        self.died(place);
     }
-
-    /// Questions of one that recovers.
-    pub(super) fn questions(&mut self, now_ms: u64) -> Vec<Message> {
-        match &mut self.found {
-            Found::Ill { recovering, .. } => recovering.due(now_ms),
-            Found::Whole(_) => Vec::new(),
-        }
-    }
-
-    /// A message, for one whose raft does not run.
-    pub(super) fn hear(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
-        match &mut self.found {
-            Found::Ill { recovering, .. } => recovering.hear(now_ms, message),
-            Found::Whole(_) => None,
-        }
-    }
-
-    /// A frame of an archive. None: nothing is taken here.
-    pub(super) fn frame(&mut self, incoming: &mut Incoming, frame: ToReceiver) -> Option<Result<ToSender, Died>> {
-        let Found::Ill { recovering, applied } = &self.found else { return None };
-        let taken = incoming.take(&mut self.staging, frame, |staging, meta, term| {
-            if recovering.wants(meta) { staging.begin(meta, term, *applied) } else { Ok(staging.refuse(Refusal::Busy)) }
-        });
-        Some(taken.map(|answer| answer.expect("a sender keeps to the protocol")).map_err(|_| Died))
-    }
-
-    /// Exchanges the log if everything is here that it takes; the rest of `node::Prepared::recover`.
-    pub(super) fn try_to_heal(&mut self, machine: &Machine, first: &[MemberRecord]) -> Result<(), Died> {
-        let Found::Ill { recovering, .. } = &self.found else { return Ok(()) };
-        let Some(begin) = recovering.begin(self.staging.staged()) else { return Ok(()) };
-        if begin.staged {
-            self.staging.claim();
-        }
-        match log::renew(machine.disk.folder(FOLDER), machine.log_options(), begin.base, begin.term) {
-            Ok(_) => {}
-            Err(OpenError::Failed(_)) => return Err(Died),
-            Err(other) => panic!("m{} cannot begin its log anew: {other}", machine.id),
-        }
-        let whole = match take_up(machine, first, &mut self.state, &mut self.staging) {
-            Ok(whole) => whole,
-            Err(Ailment::Died) => return Err(Died),
-            Err(_) => panic!("m{} is as ill as before", machine.id),
-        };
-        self.found = Found::Whole(Box::new(Whole { healed: true, ..whole }));
-        Ok(())
-    }
-
-    /// Raft starts.
-    pub(super) fn begin(self, machine: &mut Machine, seed: u64) -> Result<StartedMember, Died> {
-        let Self { mut identity, engine, mut state, staging, found, chunk_bytes, .. } = self;
-        let Found::Whole(whole) = found else { panic!("raft does not run without a log") };
-        let Whole { log, recovered, first, reinstalled, healed } = *whole;
-        let is_first = first.is_some();
-        let all = first.clone().unwrap_or_else(|| table(&state));
-        if let Some(all) = first {
-            let voters: Vec<_> = all.iter().map(|member| member.id).collect();
-            state.bootstrap(&all, node::first_conf_state(&voters));
-        }
-        if !identity.initialised {
-            identity.initialised = true;
-            datadir::write_identity(&machine.disk.folder(ROOT), &identity).map_err(|_| Died)?;
-            machine.initialised = true;
-        }
-        let reader = log.reader();
-        let start = node::fit(&recovered, |index| reader.term(index), facts(&state)).expect("log and state fit");
-        let driver =
-            Driver::new(driver_config(machine, seed), &start, log.reader()).expect("raft starts from what was on disk");
-        let seen = seen(machine, &recovered, &reader, start.applied);
-        let unfinished = state.unfinished().is_some();
-        let torn = recovered.torn.is_some();
-        let applied = start.applied;
-        let healed = healed.then(|| node::recovered(&all, machine.id, &recovered));
-        let identity = Identity { cluster: identity.cluster, member: identity.member, boot: machine.boots };
-        let member = Member::new(Parts {
-            identity,
-            driver,
-            log,
-            state,
-            engine,
-            staging,
-            applied,
-            chunk_bytes,
-            level: machine.level,
-        });
-        Ok(StartedMember { member, torn, unfinished, reinstalled, first: is_first, healed, seen })
-    }
-}
-
-fn table(state: &State) -> Vec<MemberRecord> {
-    members::all(&state.read_view().view)
-}
-
-/// `Opening::claim`, of a machine that was added: what its folder knows of who it is to be. None: it ran before.
-pub(super) fn claim(machine: &Machine) -> Result<Option<Option<(MemberId, u64)>>, Died> {
-    match datadir::read_identity(&machine.disk.folder(ROOT)) {
-        Ok(None) => Ok(Some(None)),
-        Ok(Some(identity)) if identity.initialised => Ok(None),
-        Ok(Some(identity)) => Ok(Some(Some((identity.member, identity.incarnation)))),
-        Err(datadir::IdentityError::Failed(..)) => Err(Died),
-        Err(other) => panic!("m{}: the identity is refused: {other:?}", machine.id),
-    }
-}
-
-/// `Opening::found`: an empty folder becomes that of a member that the cluster waits for.
-pub(super) fn found(machine: &Machine, cluster: ClusterId, member: MemberId, drawn: u64) -> Result<(), Died> {
-    let identity = datadir::Identity::new(cluster, member, drawn.max(1));
-    datadir::write_identity(&machine.disk.folder(ROOT), &identity).map_err(|_| Died)
-}
-
-/// The identity in the member's folder, which is founded if it is empty.
-fn identity(machine: &mut Machine, line: StartLine<'_>) -> Result<datadir::Identity, Died> {
-    let root = machine.disk.folder(ROOT);
-    let identity = match datadir::read_identity(&root) {
-        Ok(Some(identity)) => identity,
-        Ok(None) => {
-            let identity = datadir::Identity::new(line.cluster, machine.id, line.drawn.max(1));
-            datadir::write_identity(&root, &identity).map_err(|_| Died)?;
-            identity
-        }
-        Err(datadir::IdentityError::Failed(..)) => return Err(Died),
-        Err(other) => panic!("m{}: the identity is refused: {other:?}", machine.id),
-    };
-    // As `DataDir::open` does: who died between a rename and its sync left a file that is seen, and that a power loss takes.
-    root.sync_dir().map_err(|_| Died)?;
-    machine.incarnation = identity.incarnation;
-    machine.initialised = identity.initialised;
-    Ok(identity)
-}
-
-/// `node::start::take_up`.
-fn take_up(
-    machine: &Machine,
-    first: &[MemberRecord],
-    state: &mut State,
-    staging: &mut Staging<SimFolder>,
-) -> Result<Whole, Ailment> {
-    let id = machine.id;
-    let (log, recovered) = match LogStore::open(machine.disk.folder(FOLDER), machine.log_options()) {
-        Ok(opened) => opened,
-        Err(OpenError::Failed(_)) => return Err(Ailment::Died),
-        Err(OpenError::Rotten(rotten)) => return Err(Ailment::Log(rotten.to_string())),
-        Err(other) => panic!("m{id}: the log is refused: {other}"),
-    };
-    let curable = |mismatch: Mismatch| match mismatch {
-        Mismatch::LogShort { .. } | Mismatch::Hole { .. } => Ailment::Log(mismatch.to_string()),
-        Mismatch::StateLost => Ailment::State(mismatch.to_string()),
-        other => panic!("m{id}: log and state do not fit: {other}"),
-    };
-    let reinstalled = node::install_due(&recovered, &facts(state), staging.staged());
-    if reinstalled {
-        let meta = staging.staged().expect("it is due").clone();
-        Install::new(staging, &meta).finish(staging, state).map_err(|_| Ailment::Died)?;
-    }
-    staging.discard_applied(state.applied().0)?;
-    let may = node::may_bootstrap(machine.initialised, &recovered, &facts(state)).map_err(curable)?;
-    if !may {
-        let reader = log.reader();
-        node::fit(&recovered, |index| reader.term(index), facts(state)).map_err(curable)?;
-    }
-    let first = may.then(|| first.to_vec());
-    Ok(Whole { log, recovered, first, reinstalled, healed: false })
-}
-
-impl Machine {
-    pub(super) fn log_options(&self) -> LogOptions {
-        LogOptions { log_id: self.incarnation, must_exist: self.initialised, ..LOG }
-    }
-}
-
-fn driver_config(machine: &Machine, seed: u64) -> DriverConfig {
-    let forgetful = FeedConfig { keep_bytes: 0, piece_entries: 4 };
-    DriverConfig {
-        member: machine.id,
-        boot: machine.boots,
-        heartbeat_ms: 100,
-        election_ms: ELECTION_MS,
-        proposal_timeout_ms: TIMEOUT_MS,
-        feed: if machine.forgetful { forgetful } else { FeedConfig::default() },
-        elections: Elections { early: false, pre_vote: true },
-        seed,
-    }
-}
-
-fn facts(state: &State) -> StateFacts {
-    StateFacts { applied: state.applied(), unfinished: state.unfinished(), conf_state: state.conf_state().to_vec() }
-}
-
-fn seen(machine: &Machine, recovered: &Recovered, reader: &LogReader<SimFolder>, applied: LogIndex) -> Started {
-    let HardState { term, vote, .. } = recovered.hard_state;
-    let log = if recovered.first <= recovered.last {
-        let read = reader.read(recovered.first, recovered.last.next(), u64::MAX);
-        read.expect("a log that was just opened").iter().map(slot).collect()
-    } else {
-        Vec::new()
-    };
-    Started { member: machine.id, incarnation: machine.incarnation, term, vote, base: recovered.base, log, applied }
 }

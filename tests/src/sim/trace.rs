@@ -13,7 +13,7 @@ use conclave_server::{
 };
 use prost::Message as _;
 
-use super::{start::Prepared, world::World};
+use super::world::World;
 
 /// Lines that a run which fails prints, if it was not traced.
 const LAST_LINES: usize = 80;
@@ -148,9 +148,9 @@ impl World {
         let mut out = String::new();
         for (place, machine) in self.machines.iter().enumerate() {
             let state = match &machine.member {
-                None if machine.prepared.as_ref().is_some_and(Prepared::is_ill) => "recovers".to_owned(),
+                None if machine.recovery.is_some() => "recovers".to_owned(),
                 None if machine.prepared.is_some() => "waits until the others let it in".to_owned(),
-                None if machine.place.asks => "asks who it is".to_owned(),
+                None if machine.joining.is_some() => "asks who it is".to_owned(),
                 None if machine.is_gone() => "has left".to_owned(),
                 None if machine.refuses => "refuses to start".to_owned(),
                 None => "is down".to_owned(),
@@ -159,8 +159,8 @@ impl World {
                     let role =
                         leader.map_or_else(|| "knows no leader".to_owned(), |leader| format!("follows m{leader}"));
                     let role = if leading { "leads".to_owned() } else { role };
-                    let applied = member.state.applied().0;
-                    let (log, leases) = (member.reader.last_index(), member.leases());
+                    let applied = member.state().applied().0;
+                    let (log, leases) = (member.node.log().last_index(), member.leases());
                     format!(
                         "{role} in term {term}, log up to {log}, commit {commit}, applied {applied}, {leases} leases"
                     )

@@ -1,239 +1,125 @@
-//! The threads' turns: what each of them does to its member, and what comes of it for the others.
+//! Steps the stages of a member's event loop, and shows the judge what each step did.
 
-use bytes::Bytes;
 use conclave_proto::{
-    conclave::raft::v1::{self as entry, Caller, command::Kind},
+    conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb::{self as pb, request_op::Request},
 };
 use conclave_server::{
     error::Error,
-    members::Member as MemberRecord,
-    node::{self, Identity, Message, MessageKind, Ticket, log::LogEntry},
+    failure::Failure,
+    node::{self, Space, log::LogEntry},
     state::{Applied, Reply},
-    types::{LogIndex, MemberId, Term},
+    types::MemberId,
 };
 use prost::Message as _;
 use rand::RngExt;
 
 use super::{
-    member::{ApplyTurn, Died, RaftTurn, slot},
-    options::Options,
-    oracle::{ORACLE, contents, hashed, outcome},
-    peers::Doors,
+    member::slot,
+    oracle::{ORACLE, contents, outcome},
+    probe::RaftStep,
     schedule::{Task, Thread},
-    seen::{Answer, Seen, Started},
-    start::{Prepared, StartLine},
+    seen::Seen,
     trace,
     world::World,
 };
 
-/// `heal::LOOK`.
-const RECOVER_LOOK_US: u64 = 50_000;
+/// The size that a simulated disk reports.
+const DISK_BYTES: u64 = 1 << 40;
 /// One in how many decided entries is looked for on all disks: each look opens every log.
 const LOOK_ONE_IN: u32 = 8;
 
 impl World {
-    /// A process begins.
-    pub(super) fn start(&mut self, place: usize) {
-        let machine = &mut self.machines[place];
-        if machine.is_up() || machine.refuses || machine.is_gone() {
-            return;
-        }
-        machine.life += 1;
-        machine.boots += 1;
-        machine.scheduled = Default::default();
-        if machine.place.newcomer {
-            machine.place.asks = true;
-            return self.join(place);
-        }
-        self.open_folder(place);
-    }
-
-    /// With whom the cluster began, as the machine's process knows it.
-    fn founders(&self, place: usize) -> Vec<MemberRecord> {
-        let place = &self.machines[place].place;
-        match &place.let_in {
-            Some(let_in) => let_in.founders.iter().map(|(id, urls)| MemberRecord::founder(*id, urls.clone())).collect(),
-            None if place.newcomer => Vec::new(),
-            None => self.first.clone(),
-        }
-    }
-
-    /// A process opens its folder. A first start waits for the other members before raft runs.
-    pub(super) fn open_folder(&mut self, place: usize) {
-        let drawn = self.rng.random();
-        let first = self.founders(place);
-        let machine = &mut self.machines[place];
-        machine.place.asks = false;
-        let let_in = machine.place.let_in.clone();
-        let chunk_bytes = self.options.chunk_bytes;
-        let line = StartLine { cluster: self.cluster, first: &first, drawn, chunk_bytes, let_in: let_in.as_ref() };
-        let opened = Prepared::open(machine, line).and_then(|prepared| {
-            let (gate, greetings) = prepared.doors(machine)?;
-            machine.doors = Some(Doors::new(gate, greetings));
-            machine.prepared = Some(prepared);
-            Ok(())
-        });
-        let ill = machine.prepared.as_ref().is_some_and(Prepared::is_ill);
-        let life = machine.life;
-        if opened.is_ok() {
-            self.schedule.after(0, Task::Dial { member: place, life });
-        }
-        match opened {
-            Err(Died) => self.died(place),
-            Ok(()) if ill => {
-                self.counts.recovering += 1;
-                self.note(format_args!("m{} has lost what was synced, and asks who leads", place + 1));
-                self.recover(place);
-            }
-            Ok(()) if machine.doors.as_ref().is_some_and(Doors::let_in_by_all) => self.run_raft(place),
-            Ok(()) => {
-                self.note(format_args!("m{} starts on an empty disk, and asks the others", place + 1));
-                self.greet(place);
-            }
-        }
-    }
-
-    /// `heal::Waiting::wait`, once around: whoever lost what was synced asks the others, and goes on when it has it again.
-    pub(super) fn recover(&mut self, place: usize) {
-        let (now_ms, life) = (self.local_ms(place), self.machines[place].life);
-        let Some(prepared) = &mut self.machines[place].prepared else { return };
-        let questions = prepared.questions(now_ms);
-        self.send(questions);
-        let Some(mut prepared) = self.machines[place].prepared.take() else { return };
-        let tried = prepared.try_to_heal(&self.machines[place], &self.founders(place));
-        let ill = prepared.is_ill();
-        self.machines[place].prepared = Some(prepared);
-        match tried {
-            Err(Died) => self.died(place),
-            Ok(()) if ill => self.schedule.after(RECOVER_LOOK_US, Task::Recover { member: place, life }),
-            Ok(()) => self.run_raft(place),
-        }
-    }
-
-    /// Raft runs from now on.
-    pub(super) fn run_raft(&mut self, place: usize) {
-        let seed = self.rng.random();
-        let machine = &mut self.machines[place];
-        let Some(prepared) = machine.prepared.take() else { return };
-        let started = match prepared.begin(machine, seed) {
-            Ok(started) => started,
-            Err(Died) => return self.died(place),
-        };
-        let machine = &mut self.machines[place];
-        let (id, life, now_us) = (machine.id, machine.life, self.schedule.now_us());
-        machine.begin_ticking(now_us);
-        let tick_at = machine.next_tick_at_us();
-        self.counts.first_starts += u64::from(started.first);
-        self.counts.torn_tails += u64::from(started.torn);
-        self.counts.archives_redone += u64::from(started.reinstalled);
-        let Started { term, base, applied, .. } = started.seen;
-        let last = started.seen.log.last().map_or(base.0, |slot| slot.index);
-        let torn = if started.torn { ", a torn tail cut" } else { "" };
-        self.note(format_args!(
-            "m{id} starts: term {term}, log behind {} up to {last}, applied {applied}{torn}",
-            base.0
-        ));
-        self.see(&Seen::Started(started.seen));
-        if !started.unfinished {
-            let state = &started.member.state;
-            let (restored, hashed) = (contents(id, state), hashed(id, state));
-            self.see(&Seen::Restored(restored));
-            // What is left of history is all that a crash left it to tell.
-            self.see(&hashed);
-        }
-        self.machines[place].member = Some(started.member);
-        let machine = &mut self.machines[place];
-        // Also if the process died just behind the exchange of its log.
-        if started.healed.is_some() || (machine.before_loss.is_some() && machine.has_begun_anew()) {
-            self.counts.recovered += 1;
-            machine.before_loss = None;
-            self.see(&Seen::Recovered(id));
-            self.send(started.healed.unwrap_or_default());
-        }
-        self.schedule.at(tick_at, Task::Tick { member: place, life });
-        self.follow_roster(place);
-        self.wake(place);
-        self.wake_thread(place, Thread::Reclaim);
-    }
-
+    /// A Raft timer expires, unless an earlier one has replaced it.
     pub(super) fn tick(&mut self, place: usize) {
-        let now_us = self.schedule.now_us();
-        let machine = &mut self.machines[place];
-        let ticks = machine.ticks(now_us);
-        let (life, at) = (machine.life, machine.next_tick_at_us());
-        let Some(member) = &mut machine.member else { return };
-        // As the raft thread does not make up for all ticks of a pause.
-        member.ticks = (member.ticks + ticks).min(5);
-        self.schedule.at(at.max(now_us + 1), Task::Tick { member: place, life });
-        self.wake(place);
+        let Some(member) = &mut self.machines[place].member else { return };
+        if member.timer_us.take_if(|at_us| *at_us <= self.schedule.now_us()).is_some() {
+            self.wake_thread(place, Thread::Raft);
+        }
     }
 
     pub(super) fn turn(&mut self, place: usize, thread: Thread) {
         self.machines[place].scheduled[thread as usize] = false;
-        let now_ms = self.local_ms(place);
-        let keep = self.held_by_all();
-        let scarce = self.machines[place].place.scarce_until_us > self.schedule.now_us();
-        let Some(member) = &mut self.machines[place].member else { return };
-        let done = match thread {
-            Thread::Raft => {
-                member.scarce = scarce;
-                let turn = member.raft_turn(now_ms);
-                self.raft_turned(place, turn);
-                Ok(())
+        self.sync_clock(place);
+        match self.step(place, thread) {
+            Ok(()) => {
+                self.transmit(place);
+                self.wake(place);
             }
-            Thread::Log => self.log_turn(place),
-            Thread::Mark if member.log_waits() == 0 => member.mark_turn(),
-            Thread::Mark => Ok(()),
-            Thread::Apply => {
-                let waits = member.items_wait();
-                let count = if waits == 0 { 0 } else { self.rng.random_range(1..=waits) };
-                let turn = member.apply_turn(count, now_ms);
-                let installs = member.installs();
-                turn.map(|turn| {
-                    self.applied(place, turn);
-                    if installs {
-                        self.crash_in_installation(place);
-                    }
-                })
+            Err(Failure { cause, text, .. }) => {
+                assert!(cause.starts_with("disk-"), "seed {}: m{} stops: {text}", self.seed, place + 1);
+                self.died(place);
             }
-            Thread::Watch => {
-                if member.watch_turn(now_ms) {
-                    self.wake_thread(place, Thread::Watch);
-                }
-                Ok(())
-            }
-            Thread::Reclaim => {
-                let flush = self.rng.random_bool(0.3);
-                let member = self.machines[place].member.as_mut().expect("it runs");
-                let keep = match self.options {
-                    Options { log_cuts: false, .. } => LogIndex(0),
-                    Options { archives: false, .. } => keep,
-                    _ => LogIndex(u64::MAX),
-                };
-                let cut = member.reclaim_turn(flush, keep);
-                self.wake_thread(place, Thread::Reclaim);
-                cut.map(|cut| self.counts.log_cuts += u64::from(cut))
-            }
-        };
-        match done {
-            Ok(()) => self.wake(place),
-            Err(Died) => self.died(place),
         }
     }
 
-    fn raft_turned(&mut self, place: usize, turn: RaftTurn) {
-        let id = self.machines[place].id;
-        if let Some(base) = turn.log_begins {
+    fn step(&mut self, place: usize, thread: Thread) -> Result<(), Failure> {
+        let machine = &mut self.machines[place];
+        let Some(member) = &mut machine.member else { return Ok(()) };
+        let node = &mut member.node;
+        match thread {
+            Thread::Raft => self.step_raft(place),
+            Thread::Mark if node.queued().log > 0 => {}
+            Thread::Log | Thread::Mark => {
+                let (first, queued) = (node.log().first_index(), node.queued().log);
+                node.step_log(self.rng.random_range(queued.min(1)..=queued))?;
+                self.counts.log_cuts += u64::from(node.log().first_index() > first);
+                if queued > 0 {
+                    self.wake_thread(place, Thread::Mark);
+                }
+            }
+            Thread::Apply => self.step_apply(place)?,
+            Thread::Feeder => node.step_feeder()?,
+            Thread::Watch => {
+                if node.step_watch() {
+                    self.wake_thread(place, Thread::Watch);
+                }
+            }
+            Thread::Reclaim => {
+                node.step_reclaim();
+                // RocksDB also flushes by itself, when its buffers are full.
+                if self.rng.random_bool(0.3) {
+                    machine.flush();
+                }
+                self.wake_thread(place, Thread::Reclaim);
+                self.wake_thread(place, Thread::Mark);
+            }
+        }
+        Ok(())
+    }
+
+    fn step_raft(&mut self, place: usize) {
+        let (machine, now_us) = (&mut self.machines[place], self.schedule.now_us());
+        let node = &mut machine.member.as_mut().expect("it runs").node;
+        let scarce = machine.place.scarce_until_us > now_us;
+        node.set_space(Space { free: if scarce { 0 } else { DISK_BYTES }, total: DISK_BYTES, scarce });
+        let (wait, snapshots) = (node.step_raft(), node.take_outgoing_snapshots());
+        let due_us = if wait.is_zero() { now_us } else { machine.after_us(now_us, wait) };
+        let timer_us = &mut machine.member.as_mut().expect("it runs").timer_us;
+        if timer_us.is_none_or(|at_us| due_us < at_us) {
+            *timer_us = Some(due_us);
+            self.schedule.at(due_us, Task::Tick { member: place, life: machine.life });
+        }
+        let step = std::mem::take(&mut machine.probe.lock().raft);
+        self.see_raft_step(place, step);
+        snapshots.into_iter().for_each(|outgoing| self.archive_goes(place, outgoing));
+    }
+
+    fn see_raft_step(&mut self, place: usize, RaftStep { standing, log_reset, logged, reads_confirmed }: RaftStep) {
+        let machine = &mut self.machines[place];
+        let before = std::mem::replace(&mut machine.member.as_mut().expect("it runs").standing, standing);
+        let id = machine.id;
+        self.counts.read_rounds += reads_confirmed as u64;
+        if let Some(base) = log_reset {
             self.see(&Seen::LogBegins(id, base));
         }
-        if !turn.logged.is_empty() {
-            self.see(&Seen::Logged(id, turn.logged));
+        if !logged.is_empty() {
+            self.see(&Seen::Logged(id, logged));
         }
-        if let Some(standing) = turn.standing {
+        if standing != before {
             let led = self.leader == Some(id);
             if standing.leading && !led {
-                let under_load = self.pending.values().any(|pending| pending.is_write());
+                let under_load = self.pending().any(|pending| pending.is_write());
                 self.counts.elections += 1;
                 let changed = self.last_leader.replace(id).is_some_and(|last| last != id);
                 self.counts.leader_changes += u64::from(changed && under_load);
@@ -241,119 +127,19 @@ impl World {
             } else if !standing.leading && led {
                 self.leader = None;
             }
-            self.note_standing(id, turn.stood, standing);
+            self.note_standing(id, before, standing);
             self.see(&Seen::Standing(id, standing));
         }
-        let life = self.machines[place].life;
-        self.send(turn.sent);
-        if self.machines[place].life != life {
-            return;
-        }
-        for outgoing in turn.outgoing {
-            self.archive_goes(place, outgoing);
-        }
-        self.counts.read_rounds += turn.confirmed;
-        for ticket in turn.ready {
-            self.ready(place, ticket);
-        }
-        for (ticket, error) in turn.rejected {
-            self.rejected(ticket, error);
-        }
-        for (ticket, lease) in turn.told {
-            self.told(ticket, lease);
-        }
     }
 
-    fn log_turn(&mut self, place: usize) -> Result<(), Died> {
-        let Some(member) = &mut self.machines[place].member else { return Ok(()) };
-        let waits = member.log_waits();
-        if waits == 0 {
-            return Ok(());
-        }
-        let count = self.rng.random_range(1..=waits);
-        let sent = member.log_turn(count)?;
-        self.send(sent);
-        Ok(())
-    }
-
-    pub(super) fn send(&mut self, messages: Vec<Message>) {
-        let now_us = self.schedule.now_us();
-        for message in messages {
-            self.see(&Seen::Sent(message.clone()));
-            self.counts.forwarded +=
-                if message.kind == MessageKind::Propose { message.entries.len() as u64 } else { 0 };
-            let (from, to) = (Self::place(message.from), Self::place(message.to));
-            let link = (message.from, message.to);
-            let arrivals = if self.reaches(link.0, link.1) {
-                self.network.send(&message, now_us, &self.options, &mut self.rng, &mut self.counts)
-            } else {
-                self.counts.messages_lost += 1;
-                Vec::new()
-            };
-            if arrivals.is_empty() {
-                self.trace.message(now_us, &message, " is lost");
-            }
-            if !self.machines[from].is_up() {
-                // It died when it was to remember whom it met.
-                return;
-            }
-            if arrivals.is_empty() && self.rng.random_ratio(1, 4) {
-                // A connection that broke.
-                self.disconnect(link);
-                let missed = self.rng.random_ratio(1, 4);
-                if let Some(member) = &mut self.machines[from].member {
-                    member.input(node::Input::Unreachable(message.to));
-                    // Who cannot be reached may look as if its process had ended, though it leads on.
-                    if missed {
-                        member.input(node::Input::Missed(message.to));
-                    }
-                }
-            }
-            let incarnation = self.machines[to].incarnation;
-            for at in arrivals {
-                self.schedule.at(at, Task::Deliver(Box::new(message.clone()), incarnation));
-            }
-        }
-    }
-
-    /// Those who dial a process that has ended find that nobody listens.
-    pub(super) fn missed(&mut self, gone: MemberId) {
-        for place in 0..self.machines.len() {
-            if self.machines[place].id == gone {
-                continue;
-            }
-            if let Some(member) = &mut self.machines[place].member {
-                member.input(node::Input::Missed(gone));
-                self.wake(place);
-            }
-        }
-    }
-
-    pub(super) fn deliver(&mut self, message: Box<Message>, incarnation: u64) {
-        let place = Self::place(message.to);
-        if self.network.is_cut(&message) || self.machines[place].incarnation != incarnation {
-            self.counts.messages_lost += 1;
-        } else if self.is_paused(place) {
-            self.put_off(place, Task::Deliver(message, incarnation));
-        } else if self.machines[place].member.is_some() {
-            self.counts.messages += 1;
-            self.trace.message(self.schedule.now_us(), &message, "");
-            let member = self.machines[place].member.as_mut().expect("found above");
-            member.input(node::Input::Message(*message));
-            self.wake(place);
-        } else if self.machines[place].prepared.is_some() {
-            let now_ms = self.local_ms(place);
-            let prepared = self.machines[place].prepared.as_mut().expect("just seen");
-            let answer = prepared.hear(now_ms, &message);
-            self.trace.message(self.schedule.now_us(), &message, "");
-            self.send(answer.into_iter().collect());
-        }
-    }
-
-    fn applied(&mut self, place: usize, turn: ApplyTurn) {
-        let machine = &self.machines[place];
-        let (id, boot) = (machine.id, machine.boots);
-        for (entry, applied) in turn.applied {
+    fn step_apply(&mut self, place: usize) -> Result<(), Failure> {
+        let machine = &mut self.machines[place];
+        let node = &mut machine.member.as_mut().expect("it runs").node;
+        let was_installing = node.is_installing();
+        let result = node.step_apply(self.rng.random_range(1..=node.queued().apply));
+        let (id, is_installing) = (machine.id, node.is_installing());
+        let batch = std::mem::take(&mut machine.probe.lock().applied);
+        for (entry, applied) in batch {
             let highest = &mut self.machines[place].applied_to;
             *highest = entry.index.max(*highest);
             self.decide(&entry, &applied);
@@ -361,30 +147,26 @@ impl World {
             self.counts.unwatched += u64::from(outcome.changes.is_none());
             self.see(&Seen::Applied(id, slot(&entry), outcome));
             self.note(format_args!("m{id} applies {}", entry.index));
-            let Some(request) = applied
-                .request
-                .filter(|request| MemberId(request.member) == id && request.boot == boot && request.sequence != 0)
-            else {
-                continue;
-            };
-            let answer = Answer::Write { index: entry.index, reply: applied.reply.clone(), revision: applied.revision };
-            self.answer(request.sequence, answer);
+            if applied.request.is_some_and(|request| request.member == id.0)
+                && let Some(entry) = node::decode(entry).entry
+            {
+                self.link_entry(place, entry, &applied);
+            }
         }
-        for ticket in turn.ready {
-            self.ready(place, ticket);
-        }
-        if turn.installed {
+        result?;
+        self.wake_thread(place, Thread::Watch);
+        if is_installing {
+            self.crash_in_installation(place);
+        } else if was_installing {
             self.installed(place);
         }
-        if turn.members_changed {
-            self.follow_roster(place);
-        }
-        self.wake_thread(place, Thread::Watch);
+        self.follow_roster(place);
+        Ok(())
     }
 
     fn installed(&mut self, place: usize) {
         let machine = &mut self.machines[place];
-        let found = contents(machine.id, &machine.member.as_ref().expect("it installed").state);
+        let found = contents(machine.id, machine.member.as_ref().expect("it installed").state());
         machine.applied_to = found.applied.max(machine.applied_to);
         self.counts.archives_installed += 1;
         let watched = self.watchers.iter().filter(|watcher| watcher.member == Some(place)).count();
@@ -472,21 +254,4 @@ impl World {
 
 fn reads_the_past(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().any(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision > 0))
-}
-
-/// An entry as the server makes it, but for the wall clock, which no simulation may look at.
-pub(super) fn encode(
-    identity: Identity,
-    ticket: Ticket,
-    term: Term,
-    idempotency: Bytes,
-    caller: Option<Caller>,
-    kind: Kind,
-) -> Bytes {
-    let mut entry = node::entry(identity, ticket, term, idempotency, kind);
-    if let Some(header) = &mut entry.header {
-        header.wall_clock_ms = 0;
-        header.caller = caller;
-    }
-    Bytes::from(entry.encode_to_vec())
 }

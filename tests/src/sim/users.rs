@@ -39,7 +39,7 @@ impl World {
             return Some(Caller { user: ROOT.to_owned(), auth_revision: u64::MAX });
         };
         if self.clients[client].token.is_none() || self.rng.random_ratio(1, 4) {
-            let view = self.machines[member].member.as_ref()?.state.read_view();
+            let view = self.machines[member].member.as_ref()?.state().read_view();
             let auth_revision = auth::status(&view.view).revision;
             // Half of them may do everything, so that not all is refused.
             let user = USERS[self.rng.random_range(0..4) % USERS.len()].to_owned();

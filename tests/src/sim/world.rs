@@ -8,14 +8,14 @@ use conclave_server::{
     engine::MemoryEngine,
     members::{self, Member as MemberRecord},
     node,
-    types::{ClusterId, LogIndex, MemberId, Revision},
+    types::{ClusterId, MemberId, Revision},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
     archives::Transfer,
-    clients::{Client, Pending, SlowReader},
+    clients::{Client, SlowReader},
     commands::Leases,
     counts::Counts,
     holders::{HOLDERS, Holder},
@@ -26,8 +26,8 @@ use super::{
     operator::{OPERATORS, Operators},
     options::Options,
     oracle::Oracle,
-    peers::Connections,
     picture::Picture,
+    requests::Request,
     schedule::{Schedule, Task, Thread},
     seen::Seen,
     tenants::Tenants,
@@ -50,7 +50,7 @@ pub struct World {
     pub(super) oracle: Oracle,
     pub(super) judge: Judge,
     pub(super) clients: Vec<Client>,
-    pub(super) pending: BTreeMap<u64, Pending>,
+    pub(super) requests: BTreeMap<u64, Request>,
     pub(super) watchers: Vec<Watcher>,
     pub(super) leases: Leases,
     pub(super) holders: Vec<Holder>,
@@ -60,7 +60,6 @@ pub struct World {
     pub(super) slow: Option<SlowReader>,
     pub(super) troubles: BTreeMap<u64, Trouble>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
-    pub(super) connections: Connections,
     pub(super) operators: Operators,
     /// Numbers operations, attempts and troubles.
     pub(super) sequence: u64,
@@ -98,9 +97,7 @@ impl World {
         let first: Vec<_> = ids.iter().map(record).collect();
         let machines = ids.iter().map(|id| {
             let rate = if options.drift { rng.random_range(800..=1_200) } else { 1_000 };
-            let mut machine = Machine::new(*id, members::cluster_id(&ids), MemoryEngine::new(rng.random()), rate);
-            machine.forgetful = options.forgetful;
-            machine
+            Machine::new(*id, members::cluster_id(&ids), MemoryEngine::new(rng.random()), rate)
         });
         let machines = machines.collect();
         let watchers = (1..WATCHERS).map(|_| Watcher::random(&mut rng)).chain([Watcher::of_the_lock()]).collect();
@@ -117,7 +114,7 @@ impl World {
             machines,
             judge: Judge::new(),
             clients,
-            pending: BTreeMap::new(),
+            requests: BTreeMap::new(),
             watchers,
             leases: Leases::new(options.reused_leases),
             holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::new()).collect(),
@@ -126,7 +123,6 @@ impl World {
             slow: None,
             troubles: BTreeMap::new(),
             transfers: BTreeMap::new(),
-            connections: Connections::default(),
             operators: Operators::default(),
             sequence: 0,
             leader: None,
@@ -219,8 +215,7 @@ impl World {
             Task::Start(member) => self.start(member),
             Task::Tick { member, life }
             | Task::Turn { member, life, .. }
-            | Task::Greet { member, life }
-            | Task::Recover { member, life }
+            | Task::ContinueStart { member, life }
             | Task::Join { member, life }
             | Task::Dial { member, life }
             | Task::Leave { member, life }
@@ -228,8 +223,7 @@ impl World {
                 if self.machines[member].life != life => {}
             Task::Tick { member, .. }
             | Task::Turn { member, .. }
-            | Task::Greet { member, .. }
-            | Task::Recover { member, .. }
+            | Task::ContinueStart { member, .. }
             | Task::Join { member, .. }
             | Task::Dial { member, .. }
             | Task::Leave { member, .. }
@@ -238,8 +232,8 @@ impl World {
             {
                 self.put_off(member, task)
             }
-            Task::Greet { member, .. } => self.greet(member),
-            Task::Recover { member, .. } => self.recover(member),
+            Task::ContinueStart { member, .. } => self.continue_start(member),
+            Task::Redial(from, to) => drop(self.reaches(from, to)),
             Task::Join { member, .. } => self.join(member),
             Task::Dial { member, .. } => self.dial(member),
             Task::Leave { member, .. } => self.leave(member),
@@ -249,7 +243,7 @@ impl World {
             Task::Deliver(message, incarnation) => self.deliver(message, incarnation),
             Task::Missed(gone) => self.missed(gone),
             Task::Client(client) => self.client(client),
-            Task::Complete(ticket) => self.complete(ticket),
+            Task::Poll(request) => self.poll(request),
             Task::TimeOut(ticket) => self.time_out(ticket),
             Task::Archive(transfer) => self.carry_archive(transfer),
             Task::Watcher(watcher) => self.watcher(watcher),
@@ -285,6 +279,12 @@ impl World {
         self.machines[member].local_ms(self.schedule.now_us())
     }
 
+    /// Advances the clock that the member's code reads. Call this before running that code.
+    pub(super) fn sync_clock(&self, member: usize) {
+        let machine = &self.machines[member];
+        machine.probe.lock().clock_us = machine.local_us(self.schedule.now_us());
+    }
+
     /// All clocks, as the judge wants them.
     pub(super) fn clocks(&self) -> Vec<(MemberId, u64)> {
         let now_us = self.schedule.now_us();
@@ -306,19 +306,20 @@ impl World {
 
     /// Members that clients reach: they run, and serve.
     pub(super) fn serving(&self) -> Vec<usize> {
-        let serves =
-            |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.state.unfinished().is_none());
+        let serves = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.serves());
         (0..self.machines.len()).filter(|place| serves(&self.machines[*place])).collect()
     }
 
     /// Makes each thread that has something to do run soon.
     pub(super) fn wake(&mut self, member: usize) {
-        let Some(running) = &self.machines[member].member else { return };
+        let Some(running) = &mut self.machines[member].member else { return };
+        let (woken, queued) = (running.dispatch(), running.node.queued());
+        woken.into_iter().for_each(|request| self.poll_soon(request));
         let due = [
-            (Thread::Raft, running.raft_waits()),
-            (Thread::Log, running.log_waits() > 0),
-            (Thread::Apply, running.apply_waits() > 0),
-            (Thread::Mark, running.log_waits() == 0 && running.wants_mark()),
+            (Thread::Raft, queued.raft > 0),
+            (Thread::Log, queued.log > 0),
+            (Thread::Apply, queued.apply > 0),
+            (Thread::Feeder, queued.feeder > 0),
         ];
         for (thread, _) in due.into_iter().filter(|(_, due)| *due) {
             self.wake_thread(member, thread);
@@ -343,8 +344,7 @@ impl World {
         let usual = match thread {
             Thread::Raft | Thread::Apply | Thread::Watch => turn_us,
             Thread::Log if slow => return rng.random_range(50_000..600_000),
-            Thread::Log => sync_us,
-            // `log_thread::IDLE`.
+            Thread::Log | Thread::Feeder => sync_us,
             Thread::Mark => return 100_000,
             Thread::Reclaim => return rng.random_range(100_000..1_000_000),
         };
@@ -382,11 +382,5 @@ impl World {
             self.counts.flush_rollbacks += engine.rollbacks;
             self.counts.history_dropped += engine.dropped;
         }
-    }
-
-    /// What everybody has applied: above it, the log must be kept for those who have not.
-    pub(super) fn held_by_all(&self) -> LogIndex {
-        let here = self.machines.iter().filter(|machine| !machine.is_gone());
-        here.map(|machine| machine.applied_to).min().unwrap_or_default()
     }
 }

@@ -3,14 +3,14 @@
 //! The state has the same. This is for a member that has lost its state, and has to ask somebody for one. It promises nothing:
 //! a file that cannot be believed is as good as none.
 
-use std::{io, path::Path};
+use std::io;
 
 use serde::{Deserialize, Serialize};
 
 use super::sealed::{Sealed, from_hex};
 use crate::{
     members::Member,
-    node::{Roster, log::RealIo},
+    node::{Roster, log::LogIo},
     types::{ClusterId, MemberId},
 };
 
@@ -41,25 +41,24 @@ struct Address {
 ///
 /// # Errors
 /// If it cannot be written.
-pub fn note_members(folder: &Path, cluster: ClusterId, roster: &Roster) -> io::Result<()> {
+pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io::Result<()> {
     let members = roster.members.iter().map(|(id, urls)| Address {
         id: format!("{:x}", id.0),
         peer_urls: urls.clone(),
         learner: roster.learners.contains(id),
     });
-    let (io, now) =
-        (RealIo::new(folder), Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() });
-    match FILE.read::<Stored>(&io) {
+    let now = Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() };
+    match FILE.read::<Stored>(io) {
         Ok(None) if now.members.len() < 2 => Ok(()),
         Ok(Some(before)) if before == now => Ok(()),
-        _ => FILE.write(&io, &now),
+        _ => FILE.write(io, &now),
     }
 }
 
 /// What was noted of this cluster.
 #[must_use]
-pub fn noted_members(folder: &Path, cluster: ClusterId) -> Option<Vec<Member>> {
-    let stored = FILE.read::<Stored>(&RealIo::to_look(folder)).ok()??;
+pub fn noted_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
+    let stored = FILE.read::<Stored>(io).ok()??;
     let member = |Address { id, peer_urls, learner }| {
         Some(Member { learner, ..Member::founder(MemberId(from_hex(&id).ok()?), peer_urls) })
     };

@@ -11,7 +11,7 @@ use super::{
     sealed::{Sealed, Unsealed, from_hex},
 };
 use crate::{
-    node::log::LogIo,
+    node::log::{LogIo, LogOptions},
     types::{ClusterId, MemberId},
 };
 
@@ -48,6 +48,12 @@ impl Identity {
         let created_by = env!("CARGO_PKG_VERSION").to_owned();
         Self { cluster, member, incarnation, created_by, initialised: false, origin: None }
     }
+
+    /// The options with which this member's Raft log must be opened.
+    #[must_use]
+    pub fn log_options(&self, segment_bytes: u64) -> LogOptions {
+        LogOptions { segment_bytes, log_id: self.incarnation, must_exist: self.initialised || self.origin.is_some() }
+    }
 }
 
 /// Ids in hexadecimal, as etcd's tools print them.
@@ -73,7 +79,8 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    pub(super) fn at(self, path: &Path) -> DataDirError {
+    #[must_use]
+    pub fn at(self, path: &Path) -> DataDirError {
         let path = path.to_owned();
         match self {
             Self::Failed(action, source) => DataDirError::Failed { path, action, source },

@@ -265,11 +265,7 @@ impl DataDir {
     /// How the raft log of this member has to be opened, with segments of the usual size.
     #[must_use]
     pub fn log_options(&self) -> LogOptions {
-        LogOptions {
-            segment_bytes: LogOptions::SEGMENT_BYTES,
-            log_id: self.identity.incarnation,
-            must_exist: self.identity.initialised || self.identity.origin.is_some(),
-        }
+        self.identity.log_options(LogOptions::SEGMENT_BYTES)
     }
 
     /// Permission bits that let others than the owner in: worth a warning, and no more, because volumes of container

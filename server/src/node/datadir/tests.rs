@@ -248,9 +248,9 @@ fn golden_members() {
     let temp = tempfile::tempdir().unwrap();
     let members = [10, 11].map(|id| (MemberId(id), vec![format!("http://m{id}:2380")])).into();
     let roster = crate::node::Roster { members, learners: [MemberId(11)].into(), ..Default::default() };
-    note_members(temp.path(), ClusterId(0xc1), &roster).unwrap();
+    note_members(&RealIo::new(temp.path()), ClusterId(0xc1), &roster).unwrap();
     assert_eq!(fs::read_to_string(temp.path().join("members")).unwrap(), include_str!("golden/members"));
-    let noted = noted_members(temp.path(), ClusterId(0xc1)).unwrap();
+    let noted = noted_members(&RealIo::new(temp.path()), ClusterId(0xc1)).unwrap();
     assert_eq!(noted.iter().map(|one| (one.id.0, one.learner)).collect::<Vec<_>>(), [(10, false), (11, true)]);
-    assert_eq!(noted_members(temp.path(), ClusterId(0xc2)), None);
+    assert_eq!(noted_members(&RealIo::new(temp.path()), ClusterId(0xc2)), None);
 }

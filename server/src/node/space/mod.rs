@@ -84,7 +84,7 @@ impl SpaceFacts {
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn publish(&self, space: Space) {
+    pub(super) fn publish(&self, space: Space) {
         self.free.store(space.free, Relaxed);
         self.total.store(space.total, Relaxed);
         self.scarce.store(space.scarce, Relaxed);
