@@ -107,6 +107,8 @@ pub enum Mutant {
     FromKeyUnasked,
     /// Who waits for a lock is told that it has it, though its lease is gone (11456).
     LockOfTheDead,
+    /// A cancelled attempt to acquire a lock deletes the key although another attempt was granted it.
+    CleanupDeletesGrantedKey,
     /// The client library sends a write again that may have been done, to a server that does not know it again (as jetcd
     /// did). Its line is in `client/src/call.rs`.
     WriteSentAgain,
@@ -166,6 +168,7 @@ impl Mutant {
         Self::PrevKvUnasked,
         Self::FromKeyUnasked,
         Self::LockOfTheDead,
+        Self::CleanupDeletesGrantedKey,
         Self::WriteSentAgain,
     ];
 
@@ -184,6 +187,7 @@ impl Mutant {
             }
             Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_a_right_to_all_that_it_tells"),
             Self::LockOfTheDead => Finder::Test("api::tests::lines::who_lost_its_lease_has_no_turn"),
+            Self::CleanupDeletesGrantedKey => Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key"),
             Self::WriteSentAgain => Finder::Test("call::tests::a_write_that_may_have_been_done_is_not_sent_again"),
             Self::RoundNamedAgain => Finder::Test("node::tests::waiting::a_late_answer_confirms_no_later_round"),
             _ => Finder::Simulator,

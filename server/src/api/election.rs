@@ -29,7 +29,7 @@ use crate::{error::Error, mvcc::KeyRange, types::Revision};
 pub(super) async fn campaign(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let CampaignRequest { name, lease, value } = frame::decode(message)?;
     let who = place::begin(api, who, &name).await.map_err(raw)?;
-    let wish = Wish { name: name.clone(), lease, value, of: For::Office, left: Vec::new() };
+    let wish = Wish { name: name.clone(), lease, value, of: For::Office, left: Vec::new(), client_cleans_up: false };
     let turn = line::stand(api, who, wish).await?;
     let Place { key, revision, lease, .. } = turn.place;
     let leader = LeaderKey { name, key, rev: revision.0, lease };

@@ -1,8 +1,8 @@
 //! Waiting in the line before a lock or an office, until it is one's turn.
 //!
 //! *Invariants*
-//! - Whoever is not told that its turn has come leaves no key behind: a place is taken and given back in a task of its
-//!   own, which outlives the call (process test `locks`).
+//! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is written and
+//!   removed in a task that outlives the call (process test `locks`).
 //! - Nobody is woken by a change that does not concern him (`lines`).
 //! - That it is one's turn is true as of a revision that is newer than the call, since the place was taken by a write of its own.
 //! - As many as [`MAX_WAITING`] stand in lines by way of this member; who comes then is refused at once.
@@ -21,8 +21,10 @@ use super::{
 };
 use crate::{
     error::Error,
+    lease,
     mutants::{self, Mutant},
     session::{Patience, Rule, Turn as Told, suffix},
+    types::LeaseId,
 };
 
 /// Calls that may stand in lines at the same time. Each costs a few KB and one of the member's 100,000 watchers.
@@ -44,6 +46,8 @@ pub(super) struct Wish {
     pub(super) of: For,
     /// Places that are given back by the request that takes this one.
     pub(super) left: Vec<ReleaseRequest>,
+    /// The client releases the key if it abandons the acquisition. All attempts of one acquisition agree on this.
+    pub(super) client_cleans_up: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,12 +56,12 @@ pub(super) enum For {
     Place { number: u64, rule: Rule, patience: Patience },
     /// The turn is only a turn while the key is there.
     Lock,
-    /// A place that was there is given the new value. Whether the key is there in the end is not asked, by etcd either.
+    /// A place that was there is given the new value. As in etcd, a candidate whose lease has ended is still answered.
     Office,
 }
 
 impl For {
-    fn rule(self) -> Rule {
+    pub(super) fn rule(self) -> Rule {
         if let Self::Place { rule, .. } = self { rule } else { Rule::Holders(1) }
     }
 
@@ -108,42 +112,64 @@ pub(super) async fn stand(api: &Rc<Api>, who: Metadata, wish: Wish) -> Result<Tu
 }
 
 /// Who goes before an answer comes has no use for it: that it cannot be given matters only where a turn is.
-async fn attend(api: &Rc<Api>, who: &Metadata, wish: Wish, mut answer: Answer) {
+async fn attend(api: &Rc<Api>, who: &Metadata, mut wish: Wish, mut answer: Answer) {
     let lease = match lease_or_new(api, who, wish.lease).await {
         Ok(lease) => lease,
         Err(status) => return drop(answer.send(Err(status))),
     };
-    // Whoever follows the line knows it soon enough.
-    let look = !api.lines.is_followed(&wish.name);
-    let entry = Entry::new(&wish, lease, look);
-    let entered = match entry.ask(api, who).await {
-        Ok(entered) => entered,
-        Err(error) => {
-            let _ = answer.send(Err(wish.of.status(error)));
-            if is_unknown(error) {
-                entry.take_back(api, who).await;
+    loop {
+        // Whoever follows the line knows it soon enough.
+        let look = !api.lines.is_followed(&wish.name);
+        let entry = Entry::new(&wish, lease, look);
+        let mut entered = match entry.ask(api, who).await {
+            Ok(entered) => entered,
+            Err(error) => {
+                let _ = answer.send(Err(wish.of.status(error)));
+                if is_unknown(error) {
+                    entry.take_back(api, who, &wish).await;
+                }
+                return;
             }
-            return;
-        }
-    };
-    let place = entered.place.clone();
-    let outcome = tokio::select! {
-        biased;
-        outcome = turn(api, who, wish, entered) => outcome,
-        () = answer.closed() => Err(Error::Canceled.into()),
-        () = sent_away(api) => Err(Error::Stopped.into()),
-    };
-    match outcome {
-        Ok(turn) => {
-            if answer.send(Ok(turn)).is_err() {
-                place.leave(api, who).await;
+        };
+        wish.left.clear();
+        let outcome = match claim(api, who, &wish, &mut entered).await {
+            Ok(true) => tokio::select! {
+                biased;
+                outcome = turn(api, who, &wish, &entered) => outcome,
+                () = answer.closed() => Err(Error::Canceled.into()),
+                () = sent_away(api) => Err(Error::Stopped.into()),
+            },
+            Ok(false) => Ok(None),
+            Err(error) => Err(wish.of.status(error)),
+        };
+        let place = entered.place;
+        match outcome {
+            Ok(Some(turn)) => {
+                if answer.send(Ok(turn)).is_err() {
+                    place.clean_up(api, who, &wish).await;
+                } else if matches!(wish.of, For::Lock | For::Office) {
+                    api.followers.grants.insert(place.revision);
+                }
+            }
+            Ok(None) if answer.is_closed() => {}
+            Ok(None) => continue,
+            Err(status) => {
+                place.clean_up(api, who, &wish).await;
+                let _ = answer.send(Err(status));
             }
         }
-        Err(status) => {
-            place.leave(api, who).await;
-            let _ = answer.send(Err(status));
-        }
+        return;
     }
+}
+
+/// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it was deleted in between.
+async fn claim(api: &Api, who: &Metadata, wish: &Wish, entered: &mut Entered) -> Result<bool, Error> {
+    let (None, Some(found)) = (entered.place.written, &entered.found) else { return Ok(true) };
+    let value = if wish.of == For::Office { &wish.value } else { found };
+    if value == found && api.followers.grants.contains(entered.place.revision) {
+        return Ok(true);
+    }
+    entered.place.take_over(api, who, value.clone()).await
 }
 
 /// Comes back when this member is about to go, and those who wait had better do so at another one.
@@ -156,24 +182,35 @@ async fn sent_away(api: &Api) {
     }
 }
 
-/// Waits until it is the turn of the place.
-async fn turn(api: &Rc<Api>, who: &Metadata, wish: Wish, entered: Entered) -> Result<Turn, Status> {
-    let Entered { place, header, alone, found, .. } = entered;
-    if wish.of == For::Office && found.is_some_and(|value| value != wish.value) {
-        place.proclaim(api, who, wish.value).await.map_err(raw)?;
+/// Waits until the key is granted. Returns `None` if another attempt's clean-up removed it, so that this one must enter again.
+async fn turn(api: &Rc<Api>, who: &Metadata, wish: &Wish, entered: &Entered) -> Result<Option<Turn>, Status> {
+    let Entered { place, header, alone, .. } = entered;
+    let granted = |reached| Ok(Some(Turn { place: place.clone(), entered: *header, reached }));
+    if *alone {
+        return granted(*header);
     }
-    let (rule, patience) = (wish.of.rule(), wish.of.patience());
-    if alone {
-        return Ok(Turn { place, entered: header, reached: header });
+    let status = |error| wish.of.status(error);
+    let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(place.lease)).is_some();
+    let is_etcd = wish.of.patience() == Patience::Endless;
+    let patience = if is_etcd { Patience::WhileThere } else { wish.of.patience() };
+    let mut told = api.lines.wait(api, place, wish, patience).await.map_err(status)?;
+    let is_held = place.is_held(&api.handle.read_view());
+    if !is_held && !wish.client_cleans_up && has_lease() && place.was_cleaned_up(api, wish.of.rule()).await.map_err(status)? {
+        return Ok(None);
     }
-    let told = api.lines.wait(api, &place, rule, patience).await.map_err(|error| wish.of.status(error))?;
+    if is_etcd && told == Told::Never {
+        // etcd reports a lost key only when its turn would have come.
+        told = api.lines.wait(api, place, wish, Patience::Endless).await.map_err(status)?;
+    }
     let view = api.handle.read_view();
-    place.check_rights(api, who, &view).map_err(|error| wish.of.status(error))?;
+    place.check_rights(api, who, &view).map_err(status)?;
     match told {
         Told::NotYet => return Err(Error::LockHeld.into()),
-        Told::Now if wish.of == For::Office || place.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        Told::Now if place.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        Told::Now if wish.of == For::Office && has_lease() => return Err(raw(Error::ElectionNotLeader)),
+        Told::Now if wish.of == For::Office => {}
         Told::Now if wish.of == For::Lock => return Err(Error::SessionExpired.into()),
         Told::Now | Told::Never => return Err(Error::PlaceLost.into()),
     }
-    Ok(Turn { place, entered: header, reached: api.header(view.position.revision, api.handle.status().term) })
+    granted(api.header(view.position.revision, api.handle.status().term))
 }

@@ -23,17 +23,19 @@ use tokio::{
 
 use super::{
     Api,
+    attempt::{self, RecentGrants},
+    line::Wish,
     lookout::{Lookout, Of},
     place::{self, Place, patiently},
 };
 use crate::{
     error::Error,
-    session::{Patience, Rule, Seat, Turn, Turns, line_of},
+    session::{Patience, Seat, Turn, Turns, line_of},
     types::Revision,
 };
 
 /// Keys that are held for all lines of a runtime, about 200 bytes each.
-const MAX_KEYS: usize = 100_000;
+pub(super) const MAX_KEYS: usize = 100_000;
 /// Places that were given back and that a runtime has not looked at.
 const MAX_RELEASED: usize = 1_024;
 /// How long a line is followed when nobody waits any more: two who take turns need not begin anew each time.
@@ -63,11 +65,14 @@ type Released = (Bytes, Revision);
 
 /// Who follows which line, in all runtimes of the member: what is given back by way of one is known to those who wait by way of another.
 #[derive(Debug, Default)]
-pub struct Followers(Mutex<BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>>);
+pub struct Followers {
+    by_prefix: Mutex<BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>>,
+    pub(super) grants: RecentGrants,
+}
 
 impl Followers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_prefix.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn join(&self, prefix: &Bytes) -> mpsc::Receiver<Released> {
@@ -112,15 +117,23 @@ impl Lines {
         &self,
         api: &Rc<Api>,
         place: &Place,
-        rule: Rule,
+        wish: &Wish,
         patience: Patience,
     ) -> Result<Turn, Error> {
         let followed = self.follow(api, &place.prefix);
         let (who, told) = oneshot::channel();
-        let (seat, at_once) = followed.0.borrow_mut().wait((place.key.clone(), place.revision), rule, patience, who);
+        let (seat, at_once) = followed.0.borrow_mut().wait((place.key.clone(), place.revision), wish.of.rule(), patience, who);
         tell(at_once);
         let _here = Here { followed: &followed, seat };
-        told.await.unwrap_or(Err(Error::Stopped))
+        let turn = told.await.unwrap_or(Err(Error::Stopped))?;
+        if turn == Turn::Now && !wish.client_cleans_up {
+            // While these keys exist, another attempt's clean-up takes this waiter for blocked and may delete its key.
+            let released = followed.0.borrow().released_before(place.revision);
+            for (key, created) in released {
+                attempt::deleted(api, &key, created).await?;
+            }
+        }
+        Ok(turn)
     }
 
     /// Who has just handed a lock on and goes to the end of a crowd is in no hurry: it waits for others who do, so that one

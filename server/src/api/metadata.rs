@@ -29,6 +29,8 @@ use crate::{
 pub(super) struct Metadata {
     /// etcd's `hasleader: true`: refuse rather than wait while no leader is known.
     pub(super) require_leader: bool,
+    /// `conclave-lock-cleanup: client`: the client releases the key of an acquisition that it abandons.
+    pub(super) client_cleans_up: bool,
     /// Empty, or the key under which a retry of this write finds the first outcome.
     pub(super) idempotency: Bytes,
     /// What the call shows of who it is. Never written down.
@@ -54,6 +56,7 @@ impl Metadata {
         }
         Ok(Self {
             require_leader: headers.get("hasleader").is_some_and(|value| value.as_bytes() == b"true"),
+            client_cleans_up: headers.get("conclave-lock-cleanup").is_some_and(|value| value.as_bytes() == b"client"),
             idempotency: idempotency(headers)?,
             token: headers.get("token").or_else(|| headers.get("authorization")).cloned().map(|mut token| {
                 // Whoever prints it sees nothing.

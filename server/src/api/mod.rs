@@ -31,6 +31,7 @@
 
 mod admin;
 mod alarm;
+mod attempt;
 mod audit;
 mod auth;
 mod body;

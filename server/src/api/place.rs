@@ -13,7 +13,6 @@ use conclave_proto::{
     },
     etcdserverpb::{
         self as pb,
-        compare::{CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request,
         response_op::Response,
@@ -23,11 +22,11 @@ use conclave_proto::{
 };
 use prost::Message as _;
 
-use super::{Api, kv::headed, lease, line::Wish, metadata::Metadata, status::Status};
+use super::{Api, kv::headed, lease, line::Wish, lines::MAX_KEYS, metadata::Metadata, status::Status};
 use crate::{
     error::{Code, Error},
     mvcc::{self, KeyRange, ReadView},
-    session::requests::{Enter, created_at, delete_if, is, leave, ops},
+    session::requests::{Enter, created_at, delete_if, leave, ops},
     state,
     types::Revision,
 };
@@ -47,8 +46,10 @@ pub(super) struct Place {
     /// Its create revision: older ones come first.
     pub(super) revision: Revision,
     pub(super) lease: i64,
-    /// How often it was taken, if that may be more than once: a call that is given up must not give back what a later one took over.
-    taken: Option<i64>,
+    /// The revision at which this attempt wrote the key, if it did.
+    pub(super) written: Option<Revision>,
+    /// Whether this attempt created the key.
+    pub(super) is_creator: bool,
 }
 
 /// A place that was just taken, or found.
@@ -59,8 +60,6 @@ pub(super) struct Entered {
     pub(super) alone: bool,
     /// What the key holds, if the lease had a place already.
     pub(super) found: Option<Bytes>,
-    /// The lease had no place before.
-    new: bool,
 }
 
 /// The request that takes a place in the line, at its end unless it is there already. Asked twice it is done once.
@@ -100,16 +99,18 @@ impl Entry {
         let alone = Enter::was_alone(&reply);
         let found = reply.responses.into_iter().find_map(ranged).and_then(|range| range.kvs.into_iter().next());
         let revision = Revision(found.as_ref().map_or(header.revision, |kv| kv.create_revision));
-        let taken = self.is_one_of_several.then(|| found.as_ref().map_or(1, |kv| kv.version));
-        let place = Place { prefix: self.prefix.clone(), key: self.key.clone(), revision, lease: self.lease, taken };
-        Ok(Entered { place, header, alone, found: found.map(|kv| kv.value), new: reply.succeeded })
+        let is_creator = reply.succeeded;
+        let written = (is_creator || self.is_one_of_several).then_some(Revision(header.revision));
+        let (prefix, key) = (self.prefix.clone(), self.key.clone());
+        let place = Place { prefix, key, revision, lease: self.lease, written, is_creator };
+        Ok(Entered { place, header, alone, found: found.map(|kv| kv.value) })
     }
 
     /// After an attempt whose outcome nobody knows: finds it out, and gives back a place that was taken by it.
-    pub(super) async fn take_back(&self, api: &Api, who: &Metadata) {
+    pub(super) async fn take_back(&self, api: &Api, who: &Metadata, wish: &Wish) {
         // An error that stays says that nothing was done. What is told again holds nothing that was read.
-        if let Ok(Entered { place, new: true, .. }) = patiently(async || self.ask(api, who).await).await {
-            place.leave(api, who).await;
+        if let Ok(Entered { place, .. }) = patiently(async || self.ask(api, who).await).await {
+            place.clean_up(api, who, wish).await;
         }
     }
 }
@@ -119,7 +120,7 @@ impl Place {
     pub(super) async fn resumed(api: &Api, who: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
         let lease = lease_or_new(api, who, leader.lease).await?;
         let (prefix, revision) = (line_of(&leader.name), Revision(leader.rev));
-        Ok(Self { prefix, key: leader.key, revision, lease, taken: None })
+        Ok(Self { prefix, key: leader.key, revision, lease, written: None, is_creator: false })
     }
 
     pub(super) fn is_held(&self, view: &ReadView) -> bool {
@@ -142,16 +143,6 @@ impl Place {
         };
         let reply = commit(api, who, txn, &[]).await?;
         if reply.succeeded { Ok(reply.header.unwrap_or_default()) } else { Err(Error::ElectionNotLeader) }
-    }
-
-    /// Gives it back, however long that takes: its lease may be kept alive for ever, and everybody behind it would wait as
-    /// long. Whoever took the place anew, with the same lease, keeps it.
-    pub(super) async fn leave(&self, api: &Api, who: &Metadata) {
-        let mut held = vec![created_at(&self.key, self.revision)];
-        held.extend(self.taken.map(|taken| is(&self.key, CompareTarget::Version, TargetUnion::Version(taken))));
-        if let Err(error) = patiently(async || commit(api, who, delete_if(&self.key, held.clone()), &[]).await).await {
-            tracing::debug!(%error, "a place in a line stays until its lease ends");
-        }
     }
 }
 
@@ -199,6 +190,15 @@ pub(super) async fn keys(
         return Err(Error::RequestTooManyRequests);
     }
     Ok(found.kvs.into_iter().map(|kv| (kv.key, Revision(kv.create_revision))).collect())
+}
+
+/// The keys of a queue that were created before `created`, newest first, as of revision `at` (0: now).
+pub(super) async fn older_keys(api: &Api, prefix: &Bytes, created: Revision, at: Revision) -> Result<Vec<(Bytes, Revision)>, Error> {
+    let request = pb::RangeRequest { revision: at.0, limit: MAX_KEYS as i64, keys_only: true, ..whole(prefix) };
+    let found = patiently(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
+    let mut older: Vec<_> = found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
+    older.sort_unstable_by_key(|key| std::cmp::Reverse(key.1));
+    Ok(older)
 }
 
 /// Who calls, if he may see the line of a name.

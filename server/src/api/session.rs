@@ -1,6 +1,6 @@
 //! `conclave.v1.Session`: a client says by a stream that it lives, and what hangs on its session stays.
 
-use std::{future::Future, pin::pin, rc::Rc, time::Instant};
+use std::{future::Future, pin::pin, rc::Rc, time::{Duration, Instant}};
 
 use bytes::Bytes;
 use conclave_proto::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
@@ -13,6 +13,9 @@ use crate::{
     state,
     types::LeaseId,
 };
+
+/// How often a stream checks whether its lease was revoked. The check is one local read.
+const REVOCATION_CHECK: Duration = Duration::from_millis(500);
 
 /// A stream that holds a session. When it is dropped the stream broke, unless it was closed before.
 struct Held {
@@ -60,6 +63,10 @@ impl Held {
         HoldResponse { header, session: self.session.0, beat, safe_ms, ended: false }
     }
 
+    fn has_lease(&self) -> bool {
+        crate::lease::get(&self.api.handle.read_view().view, self.session).is_some()
+    }
+
     fn over(&mut self) -> HoldResponse {
         self.is_over = true;
         HoldResponse { ended: true, safe_ms: 0, ..self.answer(0) }
@@ -86,6 +93,10 @@ where
     }
     out.send(frame::encode(&held.answer(0))).await;
     let mut renewal = pin!(held.renewal());
+    let mut checks = tokio::time::interval(REVOCATION_CHECK);
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // A member that lags may not have applied the grant yet.
+    let mut lease_seen = held.has_lease();
     loop {
         tokio::select! {
             biased;
@@ -105,6 +116,14 @@ where
                         return Ok(());
                     }
                     Some(Request::Open(_)) | None => return Err(Error::SessionStream.into()),
+                }
+            }
+            _ = checks.tick() => {
+                if held.has_lease() {
+                    lease_seen = true;
+                } else if lease_seen {
+                    out.send(frame::encode(&held.over())).await;
+                    return Ok(());
                 }
             }
             (asked_ms, renewed) = &mut renewal => {

@@ -37,6 +37,17 @@ pub enum Rule {
     Shared,
 }
 
+impl Rule {
+    /// Selects just enough of the `older` keys to block a waiter, or returns `None` if they do not block it.
+    #[must_use]
+    pub fn blockers(self, older: &[(Bytes, Revision)]) -> Option<&[(Bytes, Revision)]> {
+        match self {
+            Self::Holders(permits) => older.get(..permits),
+            Self::Shared => older.iter().find(|(key, _)| !is_shared(key)).map(std::slice::from_ref),
+        }
+    }
+}
+
 /// Who stands in a line, by age.
 #[derive(Debug, Default)]
 pub(super) struct Line {

@@ -81,6 +81,12 @@ impl<W> Turns<W> {
         self.waiting.len()
     }
 
+    /// The keys older than `created` that were released, but whose deletion has not been seen in the log.
+    #[must_use]
+    pub fn released_before(&self, created: Revision) -> Vec<(Bytes, Revision)> {
+        self.released.iter().filter(|(_, at)| **at < created).map(|(key, at)| (key.clone(), *at)).collect()
+    }
+
     /// The whole line, as of a revision, with the revisions that made its keys.
     pub fn read(&mut self, places: impl IntoIterator<Item = (Bytes, Revision)>, at: Revision) -> Vec<(W, Turn)> {
         self.line = Line::default();

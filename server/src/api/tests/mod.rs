@@ -1,5 +1,6 @@
 //! What clients see: bytes in, bytes out.
 
+mod attempts;
 mod audited;
 mod framing;
 mod lines;
