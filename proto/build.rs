@@ -4,13 +4,15 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 16] = [
     "etcd/authpb/auth.proto",
     "etcd/mvccpb/kv.proto",
     "etcd/etcdserverpb/rpc.proto",
     "etcd/v3lockpb/v3lock.proto",
     "etcd/v3electionpb/v3election.proto",
     "grpc/health/v1/health.proto",
+    "grpc/reflection/v1/reflection.proto",
+    "grpc/reflection/v1alpha/reflection.proto",
     "conclave/v1/session.proto",
     "conclave/v1/lock.proto",
     "conclave/v1/watch.proto",
@@ -21,12 +23,27 @@ const FILES: [&str; 14] = [
     "otlp/trace.proto",
 ];
 
+/// `conclave.v1` repeats these messages of etcd so that it compiles on its own. In Rust, both names are one type.
+const SHARED: [(&str, &str); 7] = [
+    ("etcdserverpb", "ResponseHeader"),
+    ("etcdserverpb", "WatchCreateRequest"),
+    ("etcdserverpb", "WatchCancelRequest"),
+    ("etcdserverpb", "WatchProgressRequest"),
+    ("etcdserverpb", "WatchResponse"),
+    ("mvccpb", "Event"),
+    ("mvccpb", "KeyValue"),
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    for (package, name) in SHARED {
+        builder = builder.extern_path(format!(".conclave.v1.{name}"), format!("crate::{package}::{name}"));
+    }
+    builder
         .bytes(".")
         .btree_map(".")
         .build_server(false)

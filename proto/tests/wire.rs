@@ -24,6 +24,28 @@ fn equals_etcd() {
     assert!(missing.is_empty() && extra.is_empty(), "missing: {missing:#?}\nnot etcd's: {extra:#?}");
 }
 
+#[test]
+fn conclave_v1_repeats_etcds_messages_exactly() {
+    let set = FileDescriptorSet::decode(conclave_proto::DESCRIPTORS).expect("protox wrote it");
+    let own = || set.file.iter().filter(|file| file.package() == "conclave.v1");
+    assert!(own().flat_map(|file| &file.dependency).all(|import| import.starts_with("conclave/v1/")));
+    let ours = own().flat_map(lines).collect::<Vec<_>>().join("\n").replace("conclave.v1.", "");
+    let theirs = include_str!("golden/etcd-wire.txt").replace("etcdserverpb.", "").replace("mvccpb.", "");
+    for name in [
+        "ResponseHeader",
+        "WatchCreateRequest",
+        "WatchCancelRequest",
+        "WatchProgressRequest",
+        "WatchResponse",
+        "Event",
+        "KeyValue",
+    ] {
+        let is_part = |line: &&str| line.split([' ', '.']).nth(1) == Some(name);
+        let [ours, theirs] = [&ours, &theirs].map(|text| text.lines().filter(is_part).collect::<BTreeSet<_>>());
+        assert!(!ours.is_empty() && ours == theirs, "{ours:#?}\n{theirs:#?}");
+    }
+}
+
 fn lines(file: &FileDescriptorProto) -> Vec<String> {
     let package = file.package();
     let mut lines = Vec::new();

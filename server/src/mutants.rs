@@ -187,7 +187,9 @@ impl Mutant {
             }
             Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_a_right_to_all_that_it_tells"),
             Self::LockOfTheDead => Finder::Test("api::tests::lines::who_lost_its_lease_has_no_turn"),
-            Self::CleanupDeletesGrantedKey => Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key"),
+            Self::CleanupDeletesGrantedKey => {
+                Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")
+            }
             Self::WriteSentAgain => Finder::Test("call::tests::a_write_that_may_have_been_done_is_not_sent_again"),
             Self::RoundNamedAgain => Finder::Test("node::tests::waiting::a_late_answer_confirms_no_later_round"),
             _ => Finder::Simulator,

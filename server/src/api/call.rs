@@ -240,6 +240,7 @@ impl Api {
                     Method::Snapshot => snapshot::stream(&self, BackupFormat::Etcd, messages, &out).await,
                     Method::AdminArchive => snapshot::stream(&self, BackupFormat::Archive, messages, &out).await,
                     Method::Observe => election::observe(&self, messages, &metadata, &out).await,
+                    Method::Reflection | Method::ReflectionAlpha => super::reflection::serve(messages, &out).await,
                     Method::HealthWatch => health::watch(&self, messages, &out).await,
                     other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),
                 }

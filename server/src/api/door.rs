@@ -38,6 +38,7 @@ pub(super) enum Need {
 
 pub(super) fn need(method: Method) -> Need {
     match method {
+        Method::Reflection | Method::ReflectionAlpha => Need::Nothing,
         Method::Authenticate | Method::HealthCheck | Method::HealthWatch | Method::HealthList => Need::Nothing,
         Method::AuthStatus => Need::Honesty,
         Method::Status

@@ -195,7 +195,11 @@ async fn turn(api: &Rc<Api>, who: &Metadata, wish: &Wish, entered: &Entered) -> 
     let patience = if is_etcd { Patience::WhileThere } else { wish.of.patience() };
     let mut told = api.lines.wait(api, place, wish, patience).await.map_err(status)?;
     let is_held = place.is_held(&api.handle.read_view());
-    if !is_held && !wish.client_cleans_up && has_lease() && place.was_cleaned_up(api, wish.of.rule()).await.map_err(status)? {
+    if !is_held
+        && !wish.client_cleans_up
+        && has_lease()
+        && place.was_cleaned_up(api, wish.of.rule()).await.map_err(status)?
+    {
         return Ok(None);
     }
     if is_etcd && told == Told::Never {

@@ -122,7 +122,8 @@ impl Lines {
     ) -> Result<Turn, Error> {
         let followed = self.follow(api, &place.prefix);
         let (who, told) = oneshot::channel();
-        let (seat, at_once) = followed.0.borrow_mut().wait((place.key.clone(), place.revision), wish.of.rule(), patience, who);
+        let (seat, at_once) =
+            followed.0.borrow_mut().wait((place.key.clone(), place.revision), wish.of.rule(), patience, who);
         tell(at_once);
         let _here = Here { followed: &followed, seat };
         let turn = told.await.unwrap_or(Err(Error::Stopped))?;

@@ -22,7 +22,14 @@ use crate::state::{self, Request};
 pub(super) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let request: LockRequest = frame::decode(message)?;
     let who = place::begin(api, who, &request.name).await.map_err(raw)?;
-    let wish = Wish { name: request.name, lease: request.lease, value: Bytes::new(), of: For::Lock, left: Vec::new(), client_cleans_up: false };
+    let wish = Wish {
+        name: request.name,
+        lease: request.lease,
+        value: Bytes::new(),
+        of: For::Lock,
+        left: Vec::new(),
+        client_cleans_up: false,
+    };
     let turn = line::stand(api, who, wish).await?;
     Ok(frame::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
 }

@@ -28,7 +28,14 @@ pub(super) async fn acquire(api: &Rc<Api>, message: Bytes, who: Metadata) -> Res
     let who = place::begin(api, who, &name).await?;
     let rule = if shared { Rule::Shared } else { Rule::Holders(holders.max(1) as usize) };
     let patience = if now { Patience::None } else { Patience::WhileThere };
-    let wish = Wish { name, lease: session, value, of: For::Place { number, rule, patience }, left, client_cleans_up: who.client_cleans_up };
+    let wish = Wish {
+        name,
+        lease: session,
+        value,
+        of: For::Place { number, rule, patience },
+        left,
+        client_cleans_up: who.client_cleans_up,
+    };
     let turn = line::stand(api, who, wish).await?;
     let token = turn.place.revision.0;
     Ok(frame::encode(&AcquireResponse { header: Some(turn.reached), key: turn.place.key, token }))

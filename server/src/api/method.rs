@@ -159,6 +159,12 @@ methods! {
         Observe = "Observe" ServerStream,
         Resign = "Resign" Unary,
     }
+    "grpc.reflection.v1.ServerReflection" {
+        Reflection = "ServerReflectionInfo" BidiStream,
+    }
+    "grpc.reflection.v1alpha.ServerReflection" {
+        ReflectionAlpha = "ServerReflectionInfo" BidiStream,
+    }
 }
 
 /// The method at a path, or what grpc-go's server says to a path it does not know.

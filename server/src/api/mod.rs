@@ -63,6 +63,7 @@ mod range;
 mod range_stream;
 mod rates;
 mod readers;
+mod reflection;
 mod room;
 mod session;
 mod shares;

@@ -193,10 +193,16 @@ pub(super) async fn keys(
 }
 
 /// The keys of a queue that were created before `created`, newest first, as of revision `at` (0: now).
-pub(super) async fn older_keys(api: &Api, prefix: &Bytes, created: Revision, at: Revision) -> Result<Vec<(Bytes, Revision)>, Error> {
+pub(super) async fn older_keys(
+    api: &Api,
+    prefix: &Bytes,
+    created: Revision,
+    at: Revision,
+) -> Result<Vec<(Bytes, Revision)>, Error> {
     let request = pb::RangeRequest { revision: at.0, limit: MAX_KEYS as i64, keys_only: true, ..whole(prefix) };
     let found = patiently(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
-    let mut older: Vec<_> = found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
+    let mut older: Vec<_> =
+        found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
     older.sort_unstable_by_key(|key| std::cmp::Reverse(key.1));
     Ok(older)
 }

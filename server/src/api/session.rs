@@ -1,6 +1,11 @@
 //! `conclave.v1.Session`: a client says by a stream that it lives, and what hangs on its session stays.
 
-use std::{future::Future, pin::pin, rc::Rc, time::{Duration, Instant}};
+use std::{
+    future::Future,
+    pin::pin,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use conclave_proto::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};

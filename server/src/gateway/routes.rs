@@ -60,6 +60,12 @@ const PATHS: &[(&str, Method)] = &[
     ("election/leader", Method::Leader),
     ("election/observe", Method::Observe),
     ("election/resign", Method::Resign),
+    // `conclave.v1`, which etcd does not have.
+    ("conclave/session/hold", Method::SessionHold),
+    ("conclave/lock/acquire", Method::LockAcquire),
+    ("conclave/lock/release", Method::LockRelease),
+    ("conclave/kv/putnumbered", Method::PutNumbered),
+    ("conclave/watch", Method::WatchMany),
 ];
 
 /// All routes of a member; its runtimes share them.

@@ -55,8 +55,9 @@ fn every_route_of_etcd() {
     let theirs: BTreeSet<_> = include_str!("golden/routes").lines().map(str::to_owned).collect();
     let routes = Routes::load();
     let line = |route: &super::Route| format!("/v3/{} {}.{}", route.path, route.method.service(), route.method.name());
-    assert_eq!(routes.all().iter().map(line).collect::<BTreeSet<_>>(), theirs);
-    assert_eq!(routes.all().len(), theirs.len());
+    let of_etcd = || routes.all().iter().filter(|route| !route.path.starts_with("conclave/"));
+    assert_eq!(of_etcd().map(line).collect::<BTreeSet<_>>(), theirs);
+    assert_eq!(of_etcd().count(), theirs.len());
     assert!(theirs.iter().all(|line| is_path(line)));
     for unknown in ["/v3/", "/v3/kv", "/v3/kv/range/", "/kv/range", "/v3alpha/kv/range", "v3/kv/range"] {
         assert!(routes.find(unknown).is_none(), "{unknown}");

@@ -86,6 +86,8 @@ pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
                 | Method::AdminCanStop
                 | Method::AdminInfo
                 | Method::HealthCheck
+                | Method::Reflection
+                | Method::ReflectionAlpha
                 | Method::HealthWatch
                 | Method::HealthList
                 | Method::AuthStatus

@@ -390,6 +390,8 @@ fn cluster() -> Vec<Call> {
         call(Method::AdminLog, &Vec::new, Asked::Root),
         call(Method::AdminQuotas, &Vec::new, Asked::Root),
         call(Method::HealthCheck, &Vec::new, Asked::Nothing),
+        call(Method::Reflection, &Vec::new, Asked::Nothing),
+        call(Method::ReflectionAlpha, &Vec::new, Asked::Nothing),
         call(Method::HealthWatch, &Vec::new, Asked::Nothing),
         call(Method::HealthList, &Vec::new, Asked::Nothing),
     ]
