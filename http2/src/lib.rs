@@ -25,6 +25,7 @@ mod error;
 mod frame;
 mod hpack;
 
+mod any_authority;
 mod body;
 mod output;
 mod request;
@@ -41,6 +42,7 @@ pub mod fuzzing;
 
 use std::time::Duration;
 
+pub use any_authority::AnyAuthority;
 pub use body::{Cancelled, Incoming};
 pub use error::{Code, Error};
 pub use frame::PREFACE;

@@ -1,6 +1,10 @@
 //! From fields to a request, if they make one (RFC 9113, 8.1 to 8.3).
 
-use http::{HeaderMap, Method, Request, Uri, Version, header::CONTENT_LENGTH, uri};
+use http::{
+    HeaderMap, Method, Request, Uri, Version,
+    header::{CONTENT_LENGTH, CONTENT_TYPE},
+    uri,
+};
 
 use crate::hpack::{Field, Meaning};
 
@@ -21,12 +25,13 @@ pub(crate) struct Fields {
     size: usize,
     most: usize,
     refusal: Option<Refusal>,
+    grpc_only: bool,
 }
 
 impl Fields {
     pub(crate) fn new(most: u32) -> Self {
         let (target, headers) = Default::default();
-        Self { method: None, target, headers, size: 0, most: most as usize, refusal: None }
+        Self { method: None, target, headers, size: 0, most: most as usize, refusal: None, grpc_only: false }
     }
 
     /// None: no more of them.
@@ -38,6 +43,10 @@ impl Fields {
         }
         let fits = match &field.meaning {
             Some(Meaning::Header(name, value)) => self.headers.try_append(name, value.clone()).is_ok(),
+            Some(Meaning::GrpcOnly) => {
+                self.grpc_only = true;
+                true
+            }
             // The others stand in front, each once.
             Some(_) if !self.headers.is_empty() => false,
             Some(Meaning::Method(method)) => self.method.replace(method.clone()).is_none(),
@@ -54,7 +63,11 @@ impl Fields {
 
     pub(crate) fn are_trailers(&self) -> bool {
         let uri::Parts { scheme, authority, path_and_query, .. } = &self.target;
-        matches!((&self.refusal, &self.method, scheme, authority, path_and_query), (None, None, None, None, None))
+        !self.grpc_only
+            && matches!(
+                (&self.refusal, &self.method, scheme, authority, path_and_query),
+                (None, None, None, None, None)
+            )
     }
 
     /// The request, and how long it says that its body is.
@@ -73,10 +86,13 @@ impl Fields {
                 return None;
             }
         }
-        self.target.scheme.as_ref().and(self.target.path_and_query.as_ref())?;
-        if self.target.authority.is_none() {
+        self.target.path_and_query.as_ref()?;
+        if self.grpc_only || self.target.scheme.is_none() {
+            self.headers.get(CONTENT_TYPE).filter(|value| value.as_bytes().starts_with(b"application/grpc"))?;
+        }
+        if self.target.authority.is_none() || self.target.scheme.is_none() {
             // A `Uri` has both or neither.
-            self.target.scheme = None;
+            (self.target.scheme, self.target.authority) = (None, None);
         }
         let mut request = Request::new(());
         *request.method_mut() = self.method.filter(|method| method != Method::CONNECT)?;

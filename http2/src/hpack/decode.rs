@@ -67,7 +67,7 @@ impl Decoder {
 }
 
 /// Section 5.1, with a prefix of so many bits. Nothing here is as large as 2²⁸.
-fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
+pub(super) fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
     let full = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first()?) & full;
     if value < full {
@@ -84,7 +84,7 @@ fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
 }
 
 /// Section 5.2.
-fn string(block: &mut &[u8]) -> Option<Bytes> {
+pub(super) fn string(block: &mut &[u8]) -> Option<Bytes> {
     let coded = *block.first()? >= 0x80;
     let length = integer(block, 7)?;
     let bytes = block.split_off(..length)?;

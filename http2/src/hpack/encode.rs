@@ -63,7 +63,7 @@ impl Encoder {
 }
 
 /// Section 5.1: behind `pattern`, with a prefix of so many bits.
-fn integer(pattern: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
+pub(super) fn integer(pattern: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
     let full = (1 << bits) - 1;
     out.push(pattern | value.min(full) as u8);
     let Some(mut rest) = value.checked_sub(full) else { return };

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use http::{
     HeaderName, HeaderValue, Method,
-    header::TE,
+    header::{CONNECTION, TE},
     uri::{Authority, PathAndQuery, Scheme},
 };
 
@@ -23,6 +23,8 @@ pub(crate) enum Meaning {
     Authority(Authority),
     Path(PathAndQuery),
     Header(HeaderName, HeaderValue),
+    /// A field that RFC 9113 forbids and grpc-go accepts. It is dropped from a gRPC call and makes any other request malformed.
+    GrpcOnly,
 }
 
 impl Field {
@@ -34,13 +36,14 @@ impl Field {
 fn meaning(name: &[u8], value: Bytes) -> Option<Meaning> {
     Some(match name {
         b":method" => Meaning::Method(Method::from_bytes(&value).ok()?),
-        b":scheme" => Meaning::Scheme(Scheme::try_from(&value[..]).ok()?),
-        b":authority" => Meaning::Authority(Authority::from_maybe_shared(value).ok()?),
+        b":scheme" => Scheme::try_from(&value[..]).map_or(Meaning::GrpcOnly, Meaning::Scheme),
+        // gRPC clients send their dial target here: a URL, a list of addresses or an escaped socket path.
+        b":authority" => Authority::from_maybe_shared(value).map_or(Meaning::GrpcOnly, Meaning::Authority),
         b":path" if !value.is_empty() => Meaning::Path(PathAndQuery::from_maybe_shared(value).ok()?),
         _ => {
             let name = HeaderName::from_lowercase(name).ok()?;
             if is_of_connection(&name) || (name == TE && value != "trailers") {
-                return None;
+                return (name != CONNECTION).then_some(Meaning::GrpcOnly);
             }
             Meaning::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
         }

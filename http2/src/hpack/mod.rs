@@ -4,10 +4,12 @@ mod decode;
 mod encode;
 mod field;
 mod huffman;
+mod mask;
 
 pub(crate) use decode::Decoder;
 pub(crate) use encode::Encoder;
 pub(crate) use field::{Field, Meaning};
+pub(crate) use mask::mask_authority;
 
 /// What a dynamic table may hold unless its reader says otherwise, in bytes as section 4.1 counts them.
 const TABLE_BYTES: usize = 4_096;

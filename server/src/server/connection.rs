@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use conclave_http2::PREFACE;
+use conclave_http2::{AnyAuthority, PREFACE};
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
 use hyper::{
@@ -236,7 +236,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Future<Output = Response<Body>> + 'static,
 {
-    let stream = Gathered::new(stream);
+    let stream = Gathered::new(AnyAuthority::new(stream));
     let mut builder = http2::Builder::new(LocalExecutor(calls));
     builder
         .timer(TokioTimer::new())

@@ -1,0 +1,85 @@
+//! Lets the `h2` crate serve gRPC clients whose `:authority` is not a URI authority, which it has no option to accept.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::{
+    frame::{HEAD, Head, MAX_PAYLOAD, PREFACE, flag, kind},
+    hpack::mask_authority,
+};
+
+/// The server's end of an HTTP/2 connection, with invalid `:authority` values masked. All other bytes pass unchanged.
+pub struct AnyAuthority<S> {
+    stream: S,
+    /// Received and not yet delivered: at most one frame and one read.
+    input: BytesMut,
+    /// How many of the next bytes need no further inspection.
+    inspected: usize,
+}
+
+impl<S> AnyAuthority<S> {
+    /// `stream` must be positioned before the client preface.
+    pub fn new(stream: S) -> Self {
+        Self { stream, input: BytesMut::new(), inspected: PREFACE.len() }
+    }
+
+    /// Inspects the next frame and returns its final length, or `None` if more bytes are needed.
+    fn inspect(&mut self) -> Option<usize> {
+        let mut head = Head::read(&self.input)?;
+        if head.kind == kind::HEADERS && head.length <= MAX_PAYLOAD {
+            let (payload, following) = self.input[HEAD..].split_at_checked(head.length)?;
+            let start = usize::from(head.has(flag::PADDED)) + 5 * usize::from(head.has(flag::PRIORITY));
+            if let Some(block) = payload.get(start..).and_then(mask_authority) {
+                head.length = start + block.len();
+                self.input = [&head.bytes()[..], &payload[..start], &block, following].concat()[..].into();
+            }
+        }
+        Some(HEAD + head.length)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let filled = out.filled().len();
+        loop {
+            if self.inspected == 0 {
+                self.inspected = self.inspect().unwrap_or(0);
+            }
+            let length = self.inspected.min(self.input.len()).min(out.remaining());
+            if length > 0 {
+                out.put_slice(&self.input.split_to(length));
+                self.inspected -= length;
+                continue;
+            }
+            if out.filled().len() > filled {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(Pin::new(&mut self.stream).poll_read(cx, out))?;
+            if out.filled().len() == filled {
+                return Poll::Ready(Ok(()));
+            }
+            self.input.extend_from_slice(&out.filled()[filled..]);
+            out.set_filled(filled);
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
