@@ -37,7 +37,7 @@ mod services;
 mod socket;
 mod worker;
 
-use std::{net::TcpListener, process::ExitCode, sync::Arc, thread, time::Duration};
+use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
 use clap::CommandFactory;
 use tokio::{
@@ -49,10 +49,10 @@ use tokio::{
 
 use crate::{
     api::Signals,
-    config::{self, Asked, Config, Endpoint, StartError, Url},
+    config::{self, Asked, Config, Endpoint, StartError},
     failure::{self, Failure},
     node::{Handle, Node},
-    peer::{Inside, Peers},
+    peer::{Inside, ListenSocket, Peers},
     places::Places,
     proxy,
     tls::{self, Dialer},
@@ -62,7 +62,7 @@ use connection::{Settings, Wire};
 use listen::{Listener, places_of_others};
 use secured::Secured;
 use services::{Services, node_config};
-use socket::{Socket, Stream};
+use socket::{Schemes, Socket, Stream};
 use worker::Workers;
 
 /// etcd cancels streams that insist on a leader after so many election timeouts without one (`maxNoLeaderCnt`).
@@ -154,41 +154,38 @@ fn serve(config: Config) -> ExitCode {
 
 /// Sockets that are bound and not accepted from yet, and whether there is TLS on them.
 struct Bound {
-    client: Vec<(Socket, bool)>,
-    peer: Vec<(TcpListener, bool)>,
-    metrics: Vec<(Socket, bool)>,
-    http: Vec<(Socket, bool)>,
+    client: Vec<(Socket, Schemes)>,
+    peer: Vec<(ListenSocket, bool)>,
+    metrics: Vec<(Socket, Schemes)>,
+    http: Vec<(Socket, Schemes)>,
 }
 
 /// The same, with what takes TLS off.
 struct Sockets {
     client: Vec<Listener>,
-    peer: Vec<(TcpListener, Option<Arc<tls::Server>>)>,
+    peer: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
     metrics: Vec<Listener>,
     http: Vec<Listener>,
 }
 
 impl Bound {
     fn bind(config: &Config) -> Result<Self, String> {
-        let bind = |endpoints: &[Endpoint], flag: &str| {
-            let bind = |one: &Endpoint| Ok::<_, String>((socket::bind(one, flag, config.reuse_port)?, one.tls()));
-            endpoints.iter().map(bind).collect::<Result<Vec<_>, _>>()
-        };
-        let for_members = |url: &Url| {
-            let listener = socket::bind_network(url, "listen-peer-urls", config.reuse_port)?;
-            Ok::<_, String>((listener, url.tls))
-        };
+        let bind = |endpoints: &[Endpoint], flag: &str| socket::bind_all(endpoints, flag, config.reuse_port);
         Ok(Self {
             client: bind(&config.listen_client, "listen-client-urls")?,
-            peer: config.listen_peer.iter().map(for_members).collect::<Result<_, _>>()?,
+            peer: socket::bind_peers(&config.listen_peer, config.reuse_port)?,
             metrics: bind(&config.listen_metrics, "listen-metrics-urls")?,
             http: bind(&config.listen_client_http, "listen-client-http-urls")?,
         })
     }
 
     fn with(self, secured: &Secured) -> Sockets {
-        let join = |sockets: Vec<(Socket, bool)>, tls: &Option<Arc<tls::Server>>| {
-            let one = |(socket, secure)| Listener { socket, tls: tls.clone().filter(|_| secure) };
+        let join = |sockets: Vec<(Socket, Schemes)>, tls: &Option<Arc<tls::Server>>| {
+            let one = |(socket, schemes)| Listener {
+                socket,
+                tls: tls.clone().filter(|_| schemes != Schemes::Plain),
+                tls_optional: schemes == Schemes::Both,
+            };
             sockets.into_iter().map(one).collect()
         };
         Sockets {

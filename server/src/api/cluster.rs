@@ -14,7 +14,7 @@ use conclave_proto::{
 
 use super::{Api, frame, metadata::Metadata, status::Status};
 use crate::{
-    config::Url,
+    config::Endpoint,
     error::Error,
     members::{self, Member},
     node::Answer,
@@ -137,7 +137,8 @@ fn quorum(voters: usize) -> usize {
 
 /// As etcd keeps them: sorted as text.
 fn urls(given: &[String]) -> Result<Vec<String>, Error> {
-    let parse = |url: &String| Url::parse(url).ok().filter(|url| !url.host.is_empty()).map(|url| url.to_string());
+    let parse =
+        |url: &String| Endpoint::parse(url).ok().filter(|url| url.check_reachable().is_ok()).map(|url| url.to_string());
     let mut urls = given.iter().map(parse).collect::<Option<Vec<_>>>().ok_or(Error::MemberBadURLs)?;
     if urls.is_empty() {
         return Err(Error::MemberBadURLs);

@@ -1,6 +1,9 @@
 //! Where a member listens and is reached, and who the first members are.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, ToSocketAddrs},
+};
 
 use super::{Endpoint, Url, Values, default_host};
 
@@ -8,42 +11,44 @@ use super::{Endpoint, Url, Values, default_host};
 pub(super) struct Addresses {
     pub(super) listen_client_http: Vec<Endpoint>,
     pub(super) listen_client: Vec<Endpoint>,
-    pub(super) listen_peer: Vec<Url>,
+    pub(super) listen_peer: Vec<Endpoint>,
     pub(super) listen_metrics: Vec<Endpoint>,
     pub(super) advertise_client: Vec<Endpoint>,
-    pub(super) advertise_peer: Vec<Url>,
-    pub(super) initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
+    pub(super) advertise_peer: Vec<Endpoint>,
+    pub(super) initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, String>,
 }
 
 impl Addresses {
     pub(super) fn check(values: &Values<'_>, name: &str) -> Result<Self, String> {
         let listen_client = values.endpoints("listen-client-urls")?;
-        let listen_peer = values.urls("listen-peer-urls")?;
+        let listen_peer = values.endpoints("listen-peer-urls")?;
         let listen_metrics = values.endpoints("listen-metrics-urls")?;
         let listen_client_http = values.endpoints("listen-client-http-urls")?;
         let for_clients = listen_client.iter().chain(&listen_metrics).chain(&listen_client_http);
-        for_clients.filter_map(Endpoint::network).chain(&listen_peer).try_for_each(Url::check_bindable)?;
+        for_clients.chain(&listen_peer).filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
         // A file that says nothing of it leaves the default.
         let explicit = values.0.is_set("listen-client-urls") && !values.0.from_file;
         if explicit && !values.0.is_set("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned());
         }
         let mut advertise_client = values.endpoints("advertise-client-urls")?;
-        let mut advertise_peer = values.urls("initial-advertise-peer-urls")?;
+        let mut advertise_peer = values.endpoints("initial-advertise-peer-urls")?;
         if let ([Endpoint::Network(url)], Some(Endpoint::Network(listen))) =
             (&mut advertise_client[..], listen_client.first())
         {
             default_host::guess(url, "http://localhost:2379", listen);
         }
-        if let ([url], Some(listen)) = (&mut advertise_peer[..], listen_peer.first()) {
+        if let ([Endpoint::Network(url)], Some(Endpoint::Network(listen))) =
+            (&mut advertise_peer[..], listen_peer.first())
+        {
             default_host::guess(url, "http://localhost:2380", listen);
         }
-        advertise_client
-            .iter()
-            .filter_map(Endpoint::network)
-            .chain(&advertise_peer)
-            .try_for_each(Url::check_reachable)?;
-        let initial_cluster = members_of(name, &values.text("initial-cluster"), &advertise_peer);
+        advertise_client.iter().chain(&advertise_peer).try_for_each(Endpoint::check_reachable)?;
+        let initial_cluster = if values.0.v2_discovery {
+            Err("--discovery: v2 discovery is not supported; use --discovery-endpoints or --initial-cluster".to_owned())
+        } else {
+            members_of(name, &values.text("initial-cluster"), &advertise_peer)
+        };
         Ok(Self {
             listen_client_http,
             listen_client,
@@ -61,24 +66,25 @@ impl Addresses {
 ///
 /// # Errors
 /// What to change.
-pub fn initial_cluster(name: &str, text: &str, advertise: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let advertise = Url::parse_list(advertise)?;
-    advertise.iter().try_for_each(Url::check_reachable)?;
-    members_of(name, text, &advertise)
+pub fn initial_cluster(name: &str, text: &str, advertise: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+    let advertise = Endpoint::parse_list(advertise)?;
+    advertise.iter().try_for_each(Endpoint::check_reachable)?;
+    let members = members_of(name, text, &advertise)?;
+    let (listed, advertised) = (texts(&members[name]), texts(&advertise));
+    if same_urls(&listed, &advertised)? { Ok(members) } else { Err(url_mismatch(name, &listed, &advertised)) }
 }
 
-fn members_of(name: &str, text: &str, advertise: &[Url]) -> Result<BTreeMap<String, Vec<Url>>, String> {
+/// Hosts are not compared here: that may need DNS, and matters only at the first start.
+fn members_of(name: &str, text: &str, advertise: &[Endpoint]) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     if text.is_empty() {
         return Ok(BTreeMap::from([(name.to_owned(), advertise.to_vec())]));
     }
     let members = named_members(text)?;
     match members.get(name) {
         None => Err(format!("couldn't find local name {name:?} in the initial cluster configuration")),
-        Some(urls) if *urls != advertise => Err(format!(
-            "--initial-cluster has {name}={} but --initial-advertise-peer-urls is {}",
-            join(urls),
-            join(advertise)
-        )),
+        Some(urls) if without_hosts(urls) != without_hosts(advertise) => {
+            Err(url_mismatch(name, &texts(urls), &texts(advertise)))
+        }
         Some(_) => Ok(members),
     }
 }
@@ -87,15 +93,15 @@ fn members_of(name: &str, text: &str, advertise: &[Url]) -> Result<BTreeMap<Stri
 ///
 /// # Errors
 /// What to change.
-pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
-    for entry in text.split(',') {
+pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+    let mut members: BTreeMap<String, Vec<Endpoint>> = BTreeMap::new();
+    for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {
         let (name, url) = entry
             .trim()
             .split_once('=')
-            .filter(|(name, url)| !name.is_empty() && !url.is_empty())
+            .filter(|(_, url)| !url.is_empty())
             .ok_or_else(|| format!("--initial-cluster: {entry:?} is not of the form name=URL"))?;
-        let url = Url::parse(url)?;
+        let url = Endpoint::parse(url)?;
         url.check_reachable()?;
         members.entry(name.to_owned()).or_default().push(url);
     }
@@ -106,6 +112,53 @@ pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     Ok(members)
 }
 
-pub(super) fn join(urls: &[Url]) -> String {
-    urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
+pub(super) fn texts(urls: &[Endpoint]) -> Vec<String> {
+    urls.iter().map(Endpoint::to_string).collect()
+}
+
+fn without_hosts(urls: &[Endpoint]) -> Vec<Endpoint> {
+    let strip = |url: &Url| Url { host: String::new(), ..*url }.into();
+    let mut stripped: Vec<_> = urls.iter().map(|one| one.network().map_or_else(|| one.clone(), strip)).collect();
+    stripped.sort();
+    stripped
+}
+
+/// The error for a member whose entry in `--initial-cluster` is not what it advertises.
+#[must_use]
+pub fn url_mismatch(name: &str, listed: &[String], advertised: &[String]) -> String {
+    let (listed, advertised) = (listed.join(","), advertised.join(","));
+    format!("--initial-cluster has {name}={listed} but --initial-advertise-peer-urls is {advertised}")
+}
+
+/// Whether two lists of URLs name the same addresses. Blocks on DNS if they differ only in their hosts.
+///
+/// # Errors
+/// If a URL is invalid or a host cannot be resolved.
+pub fn same_urls(left: &[String], right: &[String]) -> Result<bool, String> {
+    let (left, right) = (Endpoint::parse_list(&left.join(","))?, Endpoint::parse_list(&right.join(","))?);
+    if without_hosts(&left) != without_hosts(&right) {
+        return Ok(false);
+    }
+    Ok(contains_all(&left, &right)? && contains_all(&right, &left)?)
+}
+
+fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, String> {
+    for url in wanted.iter().filter_map(Endpoint::network) {
+        let candidates =
+            || list.iter().filter_map(Endpoint::network).filter(|one| (one.tls, one.port) == (url.tls, url.port));
+        if candidates().any(|one| one.host.eq_ignore_ascii_case(&url.host)) {
+            continue;
+        }
+        let known = candidates().map(resolve).collect::<Result<Vec<_>, _>>()?.concat();
+        if !resolve(url)?.iter().any(|address| known.contains(address)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn resolve(url: &Url) -> Result<Vec<IpAddr>, String> {
+    let found =
+        (&*url.host, url.port).to_socket_addrs().map_err(|error| format!("failed to resolve {url}: {error}"))?;
+    Ok(found.map(|address| address.ip().to_canonical()).collect())
 }

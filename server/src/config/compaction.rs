@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Values, value};
+use super::{Note, Values, value};
 
 /// etcd's `defaultCompactionBatchLimit` and `minimumBatchInterval`, which also stand for 0.
 const USUAL_BATCH: u64 = 1_000;
@@ -24,32 +24,36 @@ pub enum AutoCompaction {
     Revisions(i64),
 }
 
-pub(super) fn check(values: &Values<'_>) -> Result<Compaction, String> {
+pub(super) fn check(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Compaction, String> {
     let batch = Some(values.number("compaction-batch-limit")).filter(|batch| *batch != 0);
     let rest = Some(values.duration("compaction-sleep-interval")).filter(|rest| !rest.is_zero());
     Ok(Compaction {
-        automatic: auto_compaction(values)?,
+        automatic: auto_compaction(values, notes)?,
         batch: batch.unwrap_or(USUAL_BATCH),
         rest: rest.unwrap_or(USUAL_REST),
     })
 }
 
-/// A plain number is hours, or revisions; as etcd reads it, 0 is off. A time is refused where revisions are counted: etcd
-/// would keep as many as it has nanoseconds.
-fn auto_compaction(values: &Values<'_>) -> Result<Option<AutoCompaction>, String> {
+/// A plain number is hours, or revisions; as etcd reads it, 0 is off.
+fn auto_compaction(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Option<AutoCompaction>, String> {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (mode, text) = (values.text("auto-compaction-mode"), values.text("auto-compaction-retention"));
     let wrong = |wanted| Err(format!("--auto-compaction-retention={text}: with mode {mode} it is {wanted}"));
-    let number = text.parse::<u32>().ok();
+    let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     if !matches!(mode.as_str(), "periodic" | "revision") {
         return Err(format!("unknown auto-compaction-mode {mode:?}"));
     }
     match (mode.as_str(), number, value::duration(&text)) {
         (_, Some(0), _) => Ok(None),
-        ("revision", Some(number), _) => Ok(Some(AutoCompaction::Revisions(i64::from(number)))),
-        ("revision", None, _) => wrong("a number of revisions, as 1000"),
-        (_, Some(hours), _) => Ok(Some(AutoCompaction::Periodic(HOUR * hours))),
+        ("revision", Some(number), _) => Ok(Some(AutoCompaction::Revisions(number))),
         (_, None, Some(time)) if time.is_zero() => Ok(None),
+        ("revision", None, Some(time)) => {
+            let message = "the retention is a duration but the mode is revision; keeping one revision per nanosecond, as etcd does";
+            notes.push(Note::warning(message, "auto-compaction-retention", text.clone()));
+            Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
+        }
+        ("revision", None, None) => wrong("a number of revisions, as 1000"),
+        (_, Some(hours), _) => Ok(Some(AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX)))),
         (_, None, Some(time)) => Ok(Some(AutoCompaction::Periodic(time))),
         (_, None, None) => wrong("a time, as 30m, or a number of hours"),
     }

@@ -1,13 +1,13 @@
 //! Configuration files, as etcd reads them: YAML or JSON, by the names of the flags, some of them in sections.
 //!
-//! A file is the whole configuration: flags and variables beside it do not count. Times are numbers of nanoseconds. Unlike
-//! etcd, which passes over what it does not know, a name that nothing follows from is refused: it would be a slip of the
-//! keyboard that nobody sees. Names that etcd's own sample has and etcd has forgotten are only warned about.
+//! A file is the whole configuration: flags and variables are ignored. As in etcd, an unknown key does not stop the start. It gives a
+//! warning with the key that was probably meant.
 
 use std::{fs, io::Read, path::Path};
 
 use super::{
-    flags::{FLAGS, Flag, Kind},
+    flags::{FLAGS, Flag, Kind, OWN},
+    legacy::Legacy,
     parse::{self, Given},
     value,
     yaml::{self, Entry, Value},
@@ -55,26 +55,6 @@ const SECTIONS: &[(&str, &str)] = &[
     ("discovery-config.client.auth.password", "discovery-password"),
 ];
 
-/// Names of earlier versions that etcd's sample file still has, and that etcd 3.7 passes over like any other.
-const FORGOTTEN: &[&str] = &[
-    "debug",
-    "discovery",
-    "discovery-fallback",
-    "discovery-proxy",
-    "enable-v2",
-    "log-package-levels",
-    "proxy",
-    "proxy-dial-timeout",
-    "proxy-failure-wait",
-    "proxy-read-timeout",
-    "proxy-refresh-interval",
-    "proxy-write-timeout",
-];
-
-/// What etcd's file has and its flags have not.
-const NOT_BUILT: &[&str] =
-    &["client-transport-security.skip-client-san-verification", "discovery-config.client.secure.server-name"];
-
 /// Flags whose values may be written as a list.
 const LISTS: &[&str] = &[
     "cipher-suites",
@@ -83,6 +63,7 @@ const LISTS: &[&str] = &[
     "cors",
     "discovery-endpoints",
     "host-whitelist",
+    "log-output",
     "log-outputs",
     "peer-cert-allowed-cn",
     "peer-cert-allowed-hostname",
@@ -98,12 +79,22 @@ pub(super) fn read(path: &str) -> Result<Given, String> {
 }
 
 fn contents(path: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    let read = fs::File::open(path)?.take(MOST_BYTES + 1).read_to_string(&mut text)?;
-    if read as u64 > MOST_BYTES {
-        return Err(std::io::Error::other("this is no configuration: it is larger than a MiB"));
+    let mut bytes = Vec::new();
+    if fs::File::open(path)?.take(MOST_BYTES + 1).read_to_end(&mut bytes)? as u64 > MOST_BYTES {
+        return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
-    Ok(text)
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
+        (units, []) => char::decode_utf16(units.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
+        _ => None,
+    };
+    let text = match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8(bytes).ok(),
+    };
+    // The YAML parser would take a NUL for the end of the file.
+    text.filter(|text| !text.contains('\0'))
+        .ok_or_else(|| std::io::Error::other("the file is not UTF-8 or UTF-16 text"))
 }
 
 /// As Go says it: without the number, and small.
@@ -118,34 +109,34 @@ pub(super) fn parse_text(text: &str) -> Result<Given, String> {
     for Entry { path, value, line } in yaml::entries(text)? {
         // etcd's JSON takes names in any case.
         let path = path.to_lowercase();
-        if FORGOTTEN.contains(&&*path) {
-            if value != Value::Nothing {
-                given.warn("a name of an earlier etcd, nothing follows from it", "config-file", path);
-            }
-            continue;
-        }
-        let Some(flag) = find(&path) else {
-            let is_section =
-                |(section, _): &(&str, _)| section.strip_prefix(&*path).is_some_and(|rest| rest.starts_with('.'));
-            match value {
-                Value::Nothing if SECTIONS.iter().any(is_section) || NOT_BUILT.contains(&&*path) => continue,
-                _ if SECTIONS.iter().any(is_section) => {
-                    return Err(format!("line {line}: {path}: names with values are expected under it"));
-                }
-                _ if NOT_BUILT.contains(&&*path) => {
-                    return Err(format!("line {line}: {path} is not available in this version"));
-                }
-                _ => return Err(format!("line {line}: there is no {path:?}{}", hint(&path))),
-            }
-        };
-        let Some(text) = text_of(flag, value).map_err(|why| format!("line {line}: {path}: {why}"))? else { continue };
-        parse::check(flag, &text).map_err(|why| format!("line {line}: {path}: invalid value {text:?}: {why}"))?;
-        if given.is_set(flag.name) {
-            given.warn("stands in the file more than once, the last one counts", "config-file", path);
-        }
-        given.set(flag, text);
+        set(&mut given, &path, value, line).map_err(|why| format!("line {line}: {path}: {why}"))?;
     }
     Ok(given)
+}
+
+fn set(given: &mut Given, path: &str, value: Value, line: usize) -> Result<(), String> {
+    if value == Value::Nothing {
+        return Ok(());
+    }
+    if let Some(flag) = find(path) {
+        let Some(text) = text_of(flag.name, flag.kind, value)? else { return Ok(()) };
+        if given.is_set(flag.name) && flag.kind != Kind::Gates {
+            given.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
+        }
+        return given.set(flag, &text).map_err(|why| format!("invalid value {text:?}: {why}"));
+    }
+    if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
+        return Err("expected a section of keys and values".to_owned());
+    }
+    if let Some(flag) = path.rsplit_once('.').and_then(|(parent, _)| find(parent)).filter(|flag| flag.group != OWN) {
+        return Err(format!("{} takes a value, not a section", flag.name));
+    }
+    // etcd 3.7 ignores old keys whatever their values, so an invalid one is not an error.
+    let apply = |legacy: Legacy| legacy.apply(given, path, &text_of(path, legacy.kind(), value).ok()??).ok();
+    if Legacy::find(path).and_then(apply).is_none() {
+        given.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
+    }
+    Ok(())
 }
 
 /// The flag that a path of the file means. What has a place in a section is found only there: etcd would pass over it
@@ -160,45 +151,39 @@ fn find(path: &str) -> Option<&'static Flag> {
 
 fn hint(path: &str) -> String {
     if let Some((section, _)) = SECTIONS.iter().find(|(_, flag)| *flag == path) {
-        return format!(" here; in a file it is {section}");
+        return format!(" (did you mean {section:?}?)");
     }
     let names = FLAGS.iter().map(|flag| flag.name).chain(SECTIONS.iter().map(|(section, _)| *section));
     parse::closest(path, names).map_or(String::new(), |close| format!(" (did you mean {close:?}?)"))
 }
 
-/// A value as its flag would have it; nothing where nothing is said.
-fn text_of(flag: &Flag, value: Value) -> Result<Option<String>, String> {
-    let (text, quoted) = match value {
+/// Converts a value to command-line syntax. `None` leaves the default.
+fn text_of(name: &str, kind: Kind, value: Value) -> Result<Option<String>, String> {
+    let text = match value {
         Value::Nothing => return Ok(None),
-        Value::List(items) if LISTS.contains(&flag.name) || flag.kind == Kind::Urls => (items.join(","), true),
+        Value::Scalar(text) => text,
+        Value::List(items) if LISTS.contains(&name) || kind == Kind::Urls => items.join(","),
         Value::List(_) => return Err("one value is expected, not a list".to_owned()),
-        Value::Plain(text) => (text, false),
-        Value::Quoted(text) => (text, true),
+        Value::NestedList => return Err("a list must not contain lists or sections".to_owned()),
     };
-    match flag.kind {
-        // Where words are expected, none means the default, as in etcd.
-        Kind::Urls | Kind::Origins | Kind::Choice(_) | Kind::Word(_) if text.is_empty() => Ok(None),
+    Ok(Some(match kind {
+        Kind::Urls | Kind::Origins | Kind::Choice(_) | Kind::Word(_) if text.is_empty() => return Ok(None),
+        Kind::Number if name == "self-signed-cert-validity" && text == "0" => return Ok(None),
+        // etcd reads YAML 1.1, which has more spellings.
         Kind::Bool => match &*text.to_lowercase() {
-            _ if quoted => Err("true or false is expected, without quotes".to_owned()),
-            // YAML 1.1, which etcd's parser reads, has more words for it.
-            "true" | "yes" | "on" | "y" => Ok(Some("true".to_owned())),
-            "false" | "no" | "off" | "n" => Ok(Some("false".to_owned())),
-            _ => Err(format!("true or false is expected, not {text:?}")),
+            "true" | "yes" | "on" | "y" => "true".to_owned(),
+            "false" | "no" | "off" | "n" => "false".to_owned(),
+            _ => return Err(format!("true or false is expected, not {text:?}")),
         },
-        Kind::Duration => match (value::number(&text), value::duration(&text)) {
-            (Some(nanoseconds), _) => Ok(Some(format!("{nanoseconds}ns"))),
-            (None, Some(time)) => {
-                Err(format!("in a file, times are nanoseconds: write {} for {text}", time.as_nanos()))
-            }
-            (None, None) => Err(format!("a number of nanoseconds is expected, not {text:?}")),
-        },
-        Kind::Text
-        | Kind::Gates
-        | Kind::Number
-        | Kind::Origins
-        | Kind::Signed
-        | Kind::Urls
-        | Kind::Choice(_)
-        | Kind::Word(_) => Ok(Some(text)),
-    }
+        Kind::Duration => integer(&text).map_or(text, |nanoseconds| nanoseconds + "ns"),
+        Kind::Number | Kind::Signed => integer(&text).unwrap_or(text),
+        Kind::Text | Kind::Gates | Kind::Origins | Kind::Urls | Kind::Choice(_) | Kind::Word(_) => text,
+    }))
+}
+
+/// A whole number in decimal. Helm and JSON tools write large ones in floating-point notation.
+fn integer(text: &str) -> Option<String> {
+    let exact = value::signed(text).map(i128::from).or(value::number(text).map(i128::from));
+    let float = || text.replace('_', "").parse::<f64>().ok().filter(|number| number.fract() == 0.0);
+    exact.map(|number| number.to_string()).or_else(|| float().map(|number| number.to_string()))
 }

@@ -1,8 +1,4 @@
-//! Every flag there is: etcd's, all of them, and Conclave's own.
-//!
-//! One table from which parsing, environment variables, help and completions are made. What a flag is *worth* here
-//! stands beside it: some work, some are taken without effect so that existing start lines keep working, and some are
-//! refused, because going on without what they ask for would be a lie.
+//! The table of all flags, from which parsing, environment variables, help, completions and the reference page are derived.
 
 /// How a value is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +30,6 @@ pub(super) enum Standing {
     Works,
     /// Taken, and a value other than the default is warned about: why nothing follows from it.
     NoEffect(&'static str),
-    /// A value other than the default stops the start: what to do instead.
-    Refused(&'static str),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +56,7 @@ pub(super) const OWN: &str = "Conclave";
 const STORE: &str = "the store is not bbolt and has no such setting";
 
 use Kind::{Bool, Choice, Duration, Gates, Number, Origins, Signed, Text, Urls, Word};
-use Standing::{NoEffect, Refused, Works};
+use Standing::{NoEffect, Works};
 
 macro_rules! flags {
     ($($group:literal { $($name:literal $kind:expr, $default:literal, $standing:expr, $help:literal;)* })*) => {
@@ -74,269 +68,287 @@ macro_rules! flags {
 
 flags! {
     "Member" {
-        "name" Text, "default", Works, "Name of this member, for people.";
-        "data-dir" Text, "", Works, "Directory that holds everything this member stores. Default: ${name}.etcd";
+        "name" Text, "default", Works, "Human-readable name of this member.";
+        "data-dir" Text, "", Works, "Directory for this member's data. Defaults to ${name}.etcd.";
         "wal-dir" Text, "", Works,
-            "Directory for the log of a new member, on a disk of its own; must be empty. Default: in the data directory";
+            "Separate directory for the Raft log, chosen at the first start. Defaults to a directory inside --data-dir.";
         "snapshot-count" Number, "10000", Works,
-            "Flush what is applied after so many entries too, if it is not the default: 64 MiB of log are the usual measure.";
-        "heartbeat-interval" Number, "100", Works, "Milliseconds between heartbeats of the leader.";
+            "Also flush the store after this many applied entries. The default value flushes after every 64 MiB of log \
+             instead.";
+        "heartbeat-interval" Number, "100", Works, "Interval between leader heartbeats, in milliseconds.";
         "election-timeout" Number, "1000", Works,
-            "Milliseconds without a leader after which a member stands for election: 5 heartbeats to 50000.";
+            "Milliseconds without a leader before a member starts an election. From 5 heartbeat intervals to 50000.";
         "initial-election-tick-advance" Bool, "true", Works,
-            "Let the first election come nearly a timeout sooner.";
-        "listen-peer-urls" Urls, "http://localhost:2380", Works, "Where to listen for other members.";
-        "listen-client-urls" Urls, "http://localhost:2379", Works, "Where to listen for clients: gRPC and HTTP. Also unix:///path, or with TLS unixs:///path.";
+            "Shorten the wait before the first election after a start.";
+        "listen-peer-urls" Urls, "http://localhost:2380", Works,
+            "URLs to listen on for peers. The schemes are http, https, unix and unixs.";
+        "listen-client-urls" Urls, "http://localhost:2379", Works,
+            "URLs to listen on for clients. The schemes are http, https, unix and unixs; one address may be listed with and \
+             without TLS.";
         "listen-client-http-urls" Urls, "", Works,
-            "Where to listen for HTTP alone; --listen-client-urls then take gRPC alone.";
-        "max-snapshots" Number, "5", NoEffect("no snapshot files are kept"), "Snapshot files to keep.";
-        "max-wals" Number, "5", NoEffect("the log is cut by what is flushed"), "Log files to keep.";
-        "memory-mlock" Bool, "false", Works, "Keep all memory of the member from being swapped out.";
+            "URLs to listen on for HTTP clients. If set, --listen-client-urls serves only gRPC.";
+        "max-snapshots" Number, "5", NoEffect("no snapshot files are kept"),
+            "Maximum number of snapshot files to keep.";
+        "max-wals" Number, "5", NoEffect("the log is truncated after each flush"),
+            "Maximum number of WAL files to keep.";
+        "memory-mlock" Bool, "false", Works, "Lock all process memory so that it is never swapped out.";
         "quota-backend-bytes" Signed, "0", Works,
-            "Bytes that the store may hold before the NOSPACE alarm. 0: 2 GiB; negative: whatever the disk takes.";
-        "backend-bbolt-freelist-type" Word(&["map", "array"]), "map", NoEffect(STORE), "bbolt's free list.";
-        "backend-batch-interval" Duration, "0s", NoEffect(STORE), "Longest time before a commit of bbolt.";
-        "backend-batch-limit" Number, "0", NoEffect(STORE), "Most operations before a commit of bbolt.";
-        "max-txn-ops" Number, "128", Works, "Most compares or operations in one transaction.";
+            "Store size that raises the NOSPACE alarm. 0 means 2 GiB; a negative value disables the quota.";
+        "backend-bbolt-freelist-type" Word(&["map", "array"]), "map", NoEffect(STORE), "Type of bbolt's free list.";
+        "backend-batch-interval" Duration, "0s", NoEffect(STORE), "Maximum time before a bbolt commit.";
+        "backend-batch-limit" Number, "0", NoEffect(STORE), "Maximum number of operations before a bbolt commit.";
+        "max-txn-ops" Number, "128", Works,
+            "Maximum number of entries in each of a transaction's compare, success and failure lists.";
         "max-request-bytes" Number, "1572864", Works, "Largest request that a client may send, in bytes.";
         "max-concurrent-streams" Number, "4294967295", Works,
-            "Most calls open at a time on one connection. More than 65536 counts as 65536.";
+            "Maximum number of concurrent calls per client connection. 0 and values above 65536 mean 65536.";
         "grpc-keepalive-min-time" Duration, "5s", Works,
-            "Shortest time between a client's pings while it has calls open; who pings more often is sent away. 0: 5m.";
-        "grpc-keepalive-interval" Duration, "2h", Works, "Time between pings to a client's connection; 0: none.";
-        "grpc-keepalive-timeout" Duration, "20s", Works, "Time that a ping may take before the connection is closed.";
-        "socket-reuse-port" Bool, "false", Works, "Listen with SO_REUSEPORT.";
-        "socket-reuse-address" Bool, "false", Works, "Listen with SO_REUSEADDR (set in any case).";
-        "enable-grpc-gateway" Bool, "true", Works, "Answer JSON over HTTP under /v3/ on the clients' port.";
+            "Minimum interval between a client's pings. Clients that ping more often are disconnected. 0 means 5m.";
+        "grpc-keepalive-interval" Duration, "2h", Works,
+            "Interval between pings on an idle client connection. 0 disables them.";
+        "grpc-keepalive-timeout" Duration, "20s", Works,
+            "Time to wait for a ping response before closing the connection. 0 disables pings.";
+        "socket-reuse-port" Bool, "false", Works, "Set SO_REUSEPORT on listeners.";
+        "socket-reuse-address" Bool, "false", Works, "Set SO_REUSEADDR on listeners. Conclave always sets it.";
+        "enable-grpc-gateway" Bool, "true", Works, "Serve the JSON API under /v3/ on the client port.";
         "raft-read-timeout" Duration, "5s", Works,
-            "How long another member may be silent before its connection is closed; at least 5s.";
+            "Close a peer connection that receives nothing for this long. At least 5s.";
         "raft-write-timeout" Duration, "5s", Works,
-            "How long what is sent to another member may go without a sign that it arrived; at least 5s.";
+            "Close a peer connection whose data is not acknowledged for this long. At least 5s.";
         "feature-gates" Gates, "", Works,
-            "etcd's feature gates, as Name=true,Name=false. InitialCorruptCheck compares a member with the others before it \
-             serves, CompactHashCheck all members at compactions. SetMemberLocalAddr connects to others from the address in \
-             --initial-advertise-peer-urls. StopGRPCServiceOnDefrag tells health checks to stay away during a Defragment.";
+            "Feature gates, as Name=true,Name=false. InitialCorruptCheck compares this member's data with its peers before \
+             serving. CompactHashCheck compares all members at the compacted revision. SetMemberLocalAddr connects to peers \
+             from the advertised address. StopGRPCServiceOnDefrag fails gRPC health checks during defragmentation.";
     }
     "Clustering" {
-        "initial-advertise-peer-urls" Urls, "http://localhost:2380", Works,
-            "Where the other members reach this one.";
+        "initial-advertise-peer-urls" Urls, "http://localhost:2380", Works, "URLs at which peers reach this member.";
         "initial-cluster" Text, "", Works,
-            "Members of a new cluster, as name=URL,name=URL. Default: this member alone";
+            "Members of a new cluster, as name=URL,name=URL. Defaults to this member alone.";
         "initial-cluster-state" Choice(&["new", "existing"]), "new", Works,
-            "Whether to start a new cluster or to join one; looked at in the first start only.";
+            "Create a new cluster or join an existing one. Used only at the first start.";
         "initial-cluster-token" Text, "etcd-cluster", Works,
-            "Tells clusters with equal members apart; goes into the ids.";
-        "advertise-client-urls" Urls, "http://localhost:2379", Works, "Where clients reach this member.";
+            "Text from which member and cluster IDs are derived, together with the peer URLs. Use a different one for each \
+             cluster.";
+        "advertise-client-urls" Urls, "http://localhost:2379", Works, "URLs at which clients reach this member.";
         "discovery-token" Text, "", Works,
-            "Find the members of a new cluster in another one, under this token; /_etcd/registry/TOKEN/_config/size there says how \
-             many to wait for.";
-        "discovery-endpoints" Text, "", Works, "Where clients reach that other cluster, separated by commas.";
-        "discovery-dial-timeout" Duration, "2s", Works, "Longest time to connect to it.";
-        "discovery-request-timeout" Duration, "5s", Works, "Longest time of a request to it.";
-        "discovery-keepalive-time" Duration, "2s", NoEffect("each request to the discovery service has a connection of its own"),
-            "Time between pings of the connection to it.";
+            "Token under which the initial members register in the discovery cluster. The key \
+             /_etcd/registry/TOKEN/_config/size there holds their number.";
+        "discovery-endpoints" Text, "", Works, "Client endpoints of the discovery cluster.";
+        "discovery-dial-timeout" Duration, "2s", Works, "Timeout for connecting to the discovery cluster.";
+        "discovery-request-timeout" Duration, "5s", Works, "Timeout for a request to the discovery cluster.";
+        "discovery-keepalive-time" Duration, "2s", NoEffect("each discovery request uses a new connection"),
+            "Interval between pings to the discovery cluster.";
         "discovery-keepalive-timeout" Duration, "6s",
-            NoEffect("each request to the discovery service has a connection of its own"), "Longest time of such a ping.";
+            NoEffect("each discovery request uses a new connection"), "Timeout for a ping to the discovery cluster.";
         "discovery-insecure-transport" Bool, "true", Works,
-            "Talk to it without TLS, unless an endpoint says https or another of these flags has to do with TLS.";
+            "Connect to the discovery cluster without TLS, unless an endpoint uses https or another discovery TLS flag is \
+             set.";
         "discovery-insecure-skip-tls-verify" Bool, "false", Works,
-            "Talk to it with TLS and take any certificate: whoever is in between can choose the members.";
-        "discovery-cert" Text, "", Works, "Certificate shown to it, PEM.";
-        "discovery-key" Text, "", Works, "Private key of that certificate, PEM.";
-        "discovery-cacert" Text, "", Works, "Authorities that its certificate may come from, PEM. Default: the system's";
-        "discovery-user" Text, "", Works, "User there, or user:password.";
-        "discovery-password" Text, "", Works, "Password of that user.";
-        "discovery-fallback" Choice(&["exit", "proxy"]), "exit", Refused("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""),
-            "What to do when discovery fails.";
+            "Do not verify the discovery cluster's certificate. An attacker on the network could then choose the members.";
+        "discovery-cert" Text, "", Works, "Client certificate for the discovery cluster (PEM).";
+        "discovery-key" Text, "", Works, "Private key for --discovery-cert (PEM).";
+        "discovery-cacert" Text, "", Works,
+            "CA certificates that verify the discovery cluster (PEM). Defaults to the system's CAs.";
+        "discovery-user" Text, "", Works, "User name, or user:password, for the discovery cluster.";
+        "discovery-password" Text, "", Works, "Password for --discovery-user.";
+        "discovery-fallback" Choice(&["exit", "proxy"]), "exit", NoEffect("there is no v2 proxy"),
+            "Action when v2 discovery fails.";
         "discovery-srv" Text, "", Works,
-            "Find the members of a new cluster in DNS: SRV records _etcd-server._tcp of this domain, or _etcd-server-ssl._tcp.";
-        "discovery-srv-name" Text, "", Works, "Put behind the service's name there, after a dash.";
-        "strict-reconfig-check" Bool, "true", Works, "Refuse changes of members that would lose the quorum.";
+            "Domain whose _etcd-server._tcp or _etcd-server-ssl._tcp SRV records list the initial members.";
+        "discovery-srv-name" Text, "", Works, "Suffix of the SRV service name, as in _etcd-server-SUFFIX._tcp.";
+        "strict-reconfig-check" Bool, "true", Works, "Reject membership changes that would cause a loss of quorum.";
         "pre-vote" Bool, "true", Works,
-            "Ask before standing for election, so that a member that was cut off disturbs nobody when it is back.";
+            "Use Raft pre-vote, so that a member returning from a partition does not disrupt the leader.";
         "auto-compaction-retention" Text, "0", Works,
-            "History to keep when compacting by itself: a time (30m), or a number of hours or revisions. 0: never.";
+            "History that automatic compaction keeps. A duration (30m), or a number of hours or revisions; 0 disables it.";
         "auto-compaction-mode" Word(&["periodic", "revision"]), "periodic", Works,
-            "Whether that is a time or a number of revisions.";
-        "v2-deprecation" Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
-            "write-only", NoEffect("there is no v2 store"), "Stage of the end of the v2 store.";
+            "Whether --auto-compaction-retention is a time or a number of revisions.";
+        "v2-deprecation" Choice(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
+            "write-only", NoEffect("there is no v2 store"), "Deprecation stage of the v2 store.";
     }
     "Security" {
-        "cert-file" Text, "", Works, "Certificate shown to clients, PEM; read again when the file changes.";
-        "key-file" Text, "", Works, "Private key of that certificate, PEM.";
+        "cert-file" Text, "", Works, "Server certificate for client connections (PEM). Reloaded when the file changes.";
+        "key-file" Text, "", Works, "Private key for --cert-file (PEM).";
         "client-cert-auth" Bool, "false", Works,
-            "Let only clients in that show a certificate of --trusted-ca-file. Its common name is their user if they send no token.";
+            "Require a client certificate that --trusted-ca-file verifies. Its common name is the user for requests without a \
+             token.";
         "client-cert-file" Text, "", Works,
-            "Certificate for connections to clients' ports. Looked at in the start and not needed here: the member opens none.";
-        "client-key-file" Text, "", Works, "Private key of that certificate, PEM.";
-        "client-crl-file" Text, "", Works, "Revoked certificates of clients, PEM or DER; read again when the file changes.";
+            "Certificate for outgoing connections to client ports (PEM). Validated at the start; a member opens no such \
+             connections.";
+        "client-key-file" Text, "", Works, "Private key for --client-cert-file (PEM).";
+        "client-crl-file" Text, "", Works,
+            "Revocation list for client certificates (PEM or DER). Reloaded when the file changes.";
         "client-cert-allowed-hostname" Text, "", Works,
-            "Names, separated by commas, of which clients' certificates must hold one.";
+            "Accept only client certificates that are valid for one of these host names.";
         "trusted-ca-file" Text, "", Works,
-            "Authorities whose certificates clients must show, PEM; read again when the file changes. Default: the system's";
-        "auto-tls" Bool, "false", Works, "TLS for clients with a certificate that is made in the first start.";
-        "peer-cert-file" Text, "", Works, "Certificate shown to other members, PEM; read again when the file changes.";
-        "peer-key-file" Text, "", Works, "Private key of that certificate, PEM.";
+            "CA certificates that verify clients (PEM). Setting it makes client certificates mandatory. Reloaded when the \
+             file changes.";
+        "auto-tls" Bool, "false", Works, "Generate a self-signed certificate for client connections.";
+        "peer-cert-file" Text, "", Works, "Certificate for peer connections (PEM). Reloaded when the file changes.";
+        "peer-key-file" Text, "", Works, "Private key for --peer-cert-file (PEM).";
         "peer-client-cert-auth" Bool, "false", Works,
-            "Let only members in that show a certificate of --peer-trusted-ca-file.";
+            "Require a peer certificate that --peer-trusted-ca-file verifies.";
         "peer-client-cert-file" Text, "", Works,
-            "Certificate shown when connecting to other members, PEM. Default: --peer-cert-file";
-        "peer-client-key-file" Text, "", Works, "Private key of that certificate, PEM.";
+            "Certificate for outgoing peer connections (PEM). Defaults to --peer-cert-file.";
+        "peer-client-key-file" Text, "", Works, "Private key for --peer-client-cert-file (PEM).";
         "peer-trusted-ca-file" Text, "", Works,
-            "Authorities whose certificates other members must show, PEM; read again when the file changes. Default: the system's";
-        "peer-cert-allowed-cn" Text, "", Works,
-            "Common names, separated by commas, of which members' certificates must hold one.";
+            "CA certificates that verify peers (PEM). Reloaded when the file changes. Defaults to the system's CAs.";
+        "peer-cert-allowed-cn" Text, "", Works, "Accept only peer certificates with one of these common names.";
         "peer-cert-allowed-hostname" Text, "", Works,
-            "Names, separated by commas, of which members' certificates must hold one.";
+            "Accept only peer certificates that are valid for one of these host names.";
         "peer-auto-tls" Bool, "false", Works,
-            "TLS between members with certificates that are made in the first start: nobody can listen, anybody can come in.";
-        "peer-crl-file" Text, "", Works, "Revoked certificates of members, PEM or DER; read again when the file changes.";
+            "Generate a self-signed certificate for peer connections. Traffic is encrypted, but peers are not authenticated.";
+        "peer-crl-file" Text, "", Works,
+            "Revocation list for peer certificates (PEM or DER). Reloaded when the file changes.";
         "peer-skip-client-san-verification" Bool, "false", Works,
-            "Let members in whose certificate names other hosts than the one that they come from.";
-        "self-signed-cert-validity" Number, "1", Works, "Years that certificates made in the first start are valid.";
+            "Do not check that a peer connects from a host that its certificate names.";
+        "self-signed-cert-validity" Number, "1", Works, "Validity of generated certificates, in years.";
         "cipher-suites" Text, "", Works,
-            "Suites of TLS 1.2, separated by commas, under the names that Go has for them. Default: all that are safe";
-        "tls-min-version" Choice(&["TLS1.2", "TLS1.3"]), "TLS1.2", Works, "Lowest version of TLS.";
-        "tls-max-version" Choice(&["", "TLS1.2", "TLS1.3"]), "", Works, "Highest version of TLS.";
-        "cors" Origins, "*", Works, "Origins of web pages that may read answers, as http://a:8080,https://b. *: all";
+            "TLS 1.2 cipher suites, by their Go names. Defaults to all ECDHE suites with AES-GCM or ChaCha20.";
+        "tls-min-version" Choice(&["TLS1.2", "TLS1.3"]), "TLS1.2", Works, "Minimum TLS version.";
+        "tls-max-version" Choice(&["", "TLS1.2", "TLS1.3"]), "", Works, "Maximum TLS version.";
+        "cors" Origins, "*", Works,
+            "Origins from which browsers may call the HTTP API, as http://a:8080,https://b. * allows all.";
         "host-whitelist" Text, "*", Works,
-            "Host names under which HTTP without TLS is answered, against pages that rebind a name (CVE-2018-5702). *: all";
+            "Host names accepted in HTTP requests without TLS, which prevents DNS rebinding. * allows all.";
     }
     "Auth" {
         "auth-token" Text, "simple", Works,
-            "What clients show after their password: simple, or jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=10m.";
-        "bcrypt-cost" Number, "10", Works,
-            "Binary logarithm of the rounds by which passwords are hashed: 4 to 31. Each step doubles the time.";
-        "auth-token-ttl" Number, "300", Works, "Seconds that a simple token is good after its last use.";
+            "Token type and options: simple, or jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=10m.";
+        "bcrypt-cost" Number, "10", Works, "Cost of password hashing, from 4 to 31. Each step doubles the time.";
+        "auth-token-ttl" Number, "300", Works, "Seconds for which a simple token stays valid after its last use.";
     }
     "Monitoring" {
-        "enable-pprof" Bool, "false", Works,
-            "Serve CPU time by thread under /debug/pprof/ on the clients' port, in the format that go tool pprof reads.";
+        "enable-pprof" Bool, "false", Works, "Serve per-thread CPU profiles under /debug/pprof/ on the client port.";
         "metrics" Word(&["basic", "extensive"]), "basic", Works,
-            "extensive: also how long calls take, by method (grpc_server_handling_seconds).";
-        "listen-metrics-urls" Urls, "", Works, "Where to listen for /metrics and health checks in addition.";
+            "Level of detail of the metrics. extensive adds the histogram grpc_server_handling_seconds.";
+        "listen-metrics-urls" Urls, "", Works, "Additional URLs that serve /metrics and health checks.";
     }
     "Logging" {
-        "logger" Word(&["zap"]), "zap", Works, "Kind of log; only structured lines like zap's.";
+        "logger" Word(&["zap", "capnslog"]), "zap", NoEffect("logs are always structured"), "Logging library.";
         "log-outputs" Text, "default", Works,
-            "Where the log goes, separated by commas: stderr (also called default), stdout, systemd/journal, or files.";
+            "Log destinations: stderr (or default), stdout, systemd/journal, or file paths.";
         "log-level" Word(&["debug", "info", "warn", "error", "panic", "fatal"]), "info", Works,
-            "Least level that is logged.";
-        "log-format" Word(&["json", "console"]), "json", Works, "json for machines, console for people.";
-        "enable-log-rotation" Bool, "false", Works, "Begin a new file when the one in --log-outputs is large, and keep the old ones.";
+            "Minimum level of log messages.";
+        "log-format" Word(&["json", "console"]), "json", Works, "Format of log messages.";
+        "enable-log-rotation" Bool, "false", Works, "Rotate the file in --log-outputs.";
         "log-rotation-config-json" Text,
             "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}",
-            Works, "How large a file gets in MB, how many old ones are kept and for how many days (0: all, for ever), and how.";
+            Works,
+            "Rotation settings: maxsize in MB, maxage in days, and maxbackups in files. 0 keeps old files without limit.";
         "warning-unary-request-duration" Duration, "300ms", Works,
-            "Warn of calls that take longer; with --log-level=debug all calls are logged.";
+            "Log a warning for calls that take longer than this.";
     }
     "Tracing" {
         "enable-distributed-tracing" Bool, "false", Works,
-            "Send a span of each call that is traced to a collector, by OTLP over gRPC without TLS.";
-        "distributed-tracing-address" Text, "localhost:4317", Works, "Where the collector listens.";
-        "distributed-tracing-service-name" Text, "etcd", Works, "What the collector knows the members by.";
-        "distributed-tracing-instance-id" Text, "", Works, "What it knows this member by.";
+            "Export traces to an OpenTelemetry collector, using OTLP over gRPC without TLS.";
+        "distributed-tracing-address" Text, "localhost:4317", Works, "Host and port of the trace collector.";
+        "distributed-tracing-service-name" Text, "etcd", Works, "Service name in traces.";
+        "distributed-tracing-instance-id" Text, "", Works, "Service instance ID of this member in traces.";
         "distributed-tracing-sampling-rate" Number, "0", Works,
-            "Of a million calls whose caller is not traced, how many begin a trace. Calls of those who are follow them.";
+            "Calls per million that start a new trace. A call that belongs to a trace follows its caller's decision.";
     }
     "Features" {
         "corrupt-check-time" Duration, "0s", Works,
-            "Time between comparisons of all members' key spaces, which read all of them. 0: never.";
+            "Interval between hash comparisons of all members, each of which reads all data. 0 disables them.";
         "compact-hash-check-time" Duration, "1m", Works,
-            "With the gate CompactHashCheck: time between comparisons at the last compaction.";
+            "Interval between the comparisons of the CompactHashCheck feature gate.";
         "compaction-batch-limit" Number, "1000", Works,
-            "Revisions whose space a compaction gives back before it rests; what it removes is gone for readers at once.";
-        "compaction-sleep-interval" Duration, "10ms", Works, "How long it rests then.";
+            "Number of revisions whose space is reclaimed in one batch after a compaction.";
+        "compaction-sleep-interval" Duration, "10ms", Works, "Pause between compaction batches.";
         "watch-progress-notify-interval" Duration, "10m", Works,
-            "Time between progress notices to watchers that asked for them; at least 100ms.";
+            "Interval between progress notifications to watchers that request them. At least 100ms.";
         "warning-apply-duration" Duration, "100ms", Works,
-            "Warn when what is committed takes longer to apply.";
-        "bootstrap-defrag-threshold-megabytes" Number, "0", NoEffect("the store gives space back by itself"),
-            "Defragment at start when this much would be free.";
-        "max-learners" Number, "1", Works, "Most learners in the cluster.";
+            "Log a warning when a batch of entries takes longer than this to apply.";
+        "bootstrap-defrag-threshold-megabytes" Number, "0", NoEffect("space is reclaimed automatically"),
+            "Defragment at the start if that frees at least this much space.";
+        "max-learners" Number, "1", Works, "Maximum number of learners in the cluster.";
         "downgrade-check-time" Duration, "5s", Works,
-            "Time between looks whether all members serve the version that was to be gone back to. 0: none.";
+            "Interval between checks whether a downgrade has finished. 0 disables them.";
         "snapshot-catchup-entries" Number, "5000", Works,
-            "Entries that the log keeps behind what is flushed for members that lag. By default 100000 for a member that was \
-             heard of in the last two minutes.";
+            "Log entries kept after a flush for lagging followers. The default value keeps up to 100000 for a follower seen \
+             in the last two minutes.";
     }
     "Unsafe" {
         "force-new-cluster" Bool, "false", Works,
-            "Leave the other members behind: this one becomes the only member of a new cluster with the same keys. For the last \
-             member that is left; conclavectl recover does the same, and asks the others first.";
+            "Make this member the only member of a new cluster with the same keys. Prefer conclavectl recover, which first \
+             checks that the other members are down.";
         "unsafe-no-fsync" Bool, "false", Works,
-            "Do not wait for the disk: a power cut loses writes that were acknowledged, and maybe the member. For tests.";
+            "Do not sync the Raft log. A power failure can lose acknowledged writes or corrupt the member. For tests only.";
     }
     "Start" {
         "config-file" Text, "", Works,
-            "File with the whole configuration, YAML or JSON; other flags and variables then do not count. Times in it are \
+            "YAML or JSON configuration file. If set, other flags and variables are ignored. A duration without a unit is in \
              nanoseconds.";
-        "version" Bool, "false", Works, "Print the version and end.";
+        "version" Bool, "false", Works, "Print the version and exit.";
     }
     "Conclave" {
-        "block-cache-bytes" Number, "117440512", Works, "Memory for blocks of the store, memtables included.";
-        "memtable-bytes" Number, "58720256", Works, "Memory for what is written and not flushed yet, within that.";
+        "block-cache-bytes" Number, "117440512", Works, "Memory for the store's block cache, including memtables.";
+        "memtable-bytes" Number, "58720256", Works, "Part of --block-cache-bytes for writes that are not yet flushed.";
         "log-keep-bytes" Number, "268435456", Works,
-            "Most bytes of log kept for members that lag; who is further behind gets the whole state.";
+            "Maximum size of the log kept for lagging followers. A follower that lags further receives a snapshot.";
         "log-segment-bytes" Number, "67108864", Works,
             "Size of a file of the log. It is cut by whole files; no request may be larger than half of one.";
         "scrub-interval" Duration, "24h", Works,
-            "How often log and store are read from the disk, in the background, to find damage early; 0s: never.";
+            "Interval between background checksum scans of the log and the store. 0 disables them.";
         "self-heal" Bool, "true", Works,
-            "A member that finds its state damaged, or not the majority's, ends, and takes theirs when it is started again.";
-        "max-open-files" Number, "1024", Works, "Files of the store held open; 0: all.";
-        "api-threads" Number, "0", Works, "Threads that serve clients. 0: one per core.";
+            "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
+        "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
+        "api-threads" Number, "0", Works, "Number of threads that serve clients. 0 means one per core.";
         "http2" Choice(&["own", "hyper"]), "own", Works,
-            "Who speaks HTTP/2 with clients. The library hyper takes more CPU; it is there for a client that ours should fail.";
-        "reader-threads" Number, "2", Works, "Threads for long reads.";
-        "max-connections" Number, "20000", Works, "Most connections of clients at a time.";
+            "HTTP/2 implementation for client connections. hyper uses more CPU and is meant as a fallback.";
+        "reader-threads" Number, "2", Works, "Number of threads for long reads.";
+        "max-connections" Number, "20000", Works,
+            "Maximum number of client connections. Reduced if the open file limit is too low.";
         "max-connections-per-address" Number, "10000", Works,
-            "Most of them from one address; of version 6, from one network of 64 bits.";
-        "tls-handshake-timeout" Duration, "10s", Works, "Longest time of a TLS handshake, on every port.";
+            "Maximum number of client connections from one IPv4 address or IPv6 /64 network.";
+        "tls-handshake-timeout" Duration, "10s", Works, "Timeout for a TLS handshake on any listener.";
         "request-header-timeout" Duration, "10s", Works,
-            "Longest time until a new connection says what it speaks, and until the headers of a request are whole.";
-        "max-header-bytes" Number, "16384", Works, "Largest headers of a request.";
+            "Timeout for the first bytes of a connection, and for the headers of a request.";
+        "max-header-bytes" Number, "16384", Works, "Maximum size of a request's headers.";
         "max-pending-resets" Number, "20", Works,
             "Calls of a connection that its client may take back before they were looked at; then it is sent away.";
         "max-error-resets" Number, "1024", Works,
             "Calls of a connection that may fail for frames that its client should not have sent; then it is sent away.";
         "max-watchers" Number, "100000", Works, "Most watchers of clients at a time; each takes up to 600 bytes.";
         "max-watchers-per-connection" Number, "10000", Works, "Most of them on one connection, over all its streams.";
-        "max-leases" Number, "1000000", Works, "Most leases and sessions of the cluster; the leader has each in memory.";
+        "max-leases" Number, "1000000", Works, "Maximum number of leases and sessions in the cluster.";
         "max-txn-all-ops" Number, "10000", Works,
-            "Most operations and compares in one transaction, those of nested ones counted; --max-txn-ops is for each.";
-        "max-txn-depth" Number, "8", Works, "How deep transactions may be nested.";
+            "Maximum number of compares and operations in a transaction, including nested ones. If unset, at least three \
+             times --max-txn-ops.";
+        "max-txn-depth" Number, "8", Works, "Maximum nesting depth of transactions.";
         "max-reply-bytes" Number, "1073741824", Works,
             "Memory for long lists that clients have asked for and not taken yet; while it is full, no other is made.";
         "max-incomplete-bytes" Number, "1073741824", Works,
             "Memory for requests of which only a part has come; while it is full, no other may come in parts.";
         "max-writes" Number, "5000", Works,
-            "Writes that clients may have under way at a time, all together; others are refused until some are done.";
+            "Maximum number of client writes in flight on this member. Further writes are rejected.";
         "max-requests-per-user" Number, "0", Works,
-            "What a user may ask in a second, once rights are checked; 0: anything. Renewals of leases do not count.";
-        "password-threads" Number, "1", Works, "Passwords that are checked at a time; each keeps a core busy.";
+            "Maximum requests per second for each authenticated user, excluding lease renewals. 0 means no limit.";
+        "password-threads" Number, "1", Works, "Maximum number of concurrent password checks. Each occupies one core.";
         "watch-outbox-bytes" Number, "1048576", Works, "Backlog of one watch stream before its watchers lag.";
         "bootstrap" Bool, "false", Works,
-            "Start a member of the new cluster that --initial-cluster names, or go on as that member and no other.";
-        "join" Text, "", Works, "Join the cluster whose members are reached at these peer URLs, or go on as a member.";
-        "resume" Bool, "false", Works, "Go on as the member in the data directory; refuse an empty one.";
-        "expect-cluster-id" Text, "", Works, "With --resume: the cluster it must be of, in hexadecimal.";
-        "expect-member-id" Text, "", Works, "With --resume: the member it must be, in hexadecimal.";
-        "client-cert-allowed-cn" Text, "", Works,
-            "Common names, separated by commas, of which clients' certificates must hold one. etcd has it in its file only.";
+            "Create the cluster in --initial-cluster. Reject a data directory that belongs to a different member.";
+        "join" Text, "", Works, "Peer URLs of a cluster to join if the data directory is empty.";
+        "resume" Bool, "false", Works, "Start only if the data directory already holds a member.";
+        "expect-cluster-id" Text, "", Works, "Cluster ID that --resume requires, in hexadecimal.";
+        "expect-member-id" Text, "", Works, "Member ID that --resume requires, in hexadecimal.";
+        "client-cert-allowed-cn" Text, "", Works, "Accept only client certificates with one of these common names.";
         "secure-by-default" Bool, "false", Works,
-            "Refuse to listen without TLS where other hosts can connect, and to let members in that show no certificate.";
+            "Refuse to start if a non-loopback listener lacks TLS, or accepts peers without certificates.";
         "audit-log" Text, "", Works,
-            "Write down who did what with which keys, never values: to stdout, stderr, systemd/journal or a file. Default: nowhere";
+            "Audit log destination: stdout, stderr, systemd/journal or a file. Records users and keys, never values. Off by \
+             default.";
         "audit-log-calls" Choice(&["changes", "all"]), "changes", Works,
-            "changes: what changes something, logins, and whatever was refused for want of a right. all: reads and watches too.";
+            "Calls to audit. changes covers writes, logins and permission errors; all adds reads and watches.";
         "audit-log-rate" Number, "1000", Works,
-            "Most lines a second of each kind: changes, reads, refusals. What is left out is counted. 0: no limit.";
+            "Maximum audit lines per second for each of changes, reads and rejections. Dropped lines are counted. 0 means no \
+             limit.";
         "audit-log-rotation" Text, "{\"maxsize\": 100, \"maxbackups\": 10}", Works,
-            "When its file is changed for a new one, and how many old ones are kept, as in --log-rotation-config-json.";
+            "Rotation settings for the audit log file, in the format of --log-rotation-config-json.";
         "health-checks-targets" Text, "", Works,
-            "Instances whose health the leader may ask for: ADDRESS/BITS or ADDRESS/BITS:PORT, separated by commas. Default: none";
+            "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
         "termination-log" Text, "/dev/termination-log", Works,
-            "File that is told why the member ended, if it ended by itself and the file exists.";
+            "File that receives the reason for a fatal exit, if it exists.";
     }
 }

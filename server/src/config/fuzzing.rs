@@ -46,5 +46,5 @@ fn values(text: &str) {
     }
     drop(super::named_members(text));
     drop(super::logs::parse_rotation(text));
-    drop(super::tokens::parse(text));
+    drop(super::tokens::parse(text, &mut Vec::new()));
 }

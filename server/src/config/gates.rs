@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{Note, Url, Values, flags::Standing, value};
+use super::{Endpoint, Note, Url, Values, flags::Standing, value};
 
 /// What gates open that no flag does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,10 +14,16 @@ pub struct GateConfig {
 }
 
 /// `advertised`: where other members reach this one.
-pub(super) fn check(values: &Values<'_>, advertised: &[Url], notes: &mut Vec<Note>) -> Result<GateConfig, String> {
+pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Vec<Note>) -> Result<GateConfig, String> {
     let gates = Gates::parse(&values.text("feature-gates"))?;
+    if gates.on("LeaseCheckpointPersist") && !gates.on("LeaseCheckpoint") {
+        return Err(
+            "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".to_owned()
+        );
+    }
     let own = |url: &Url| url.host.parse().ok().filter(|host: &IpAddr| !host.is_loopback() && !host.is_unspecified());
-    let local_address = gates.on("SetMemberLocalAddr").then(|| advertised.iter().find_map(own));
+    let local_address =
+        gates.on("SetMemberLocalAddr").then(|| advertised.iter().filter_map(Endpoint::network).find_map(own));
     if local_address == Some(None) {
         notes.push(Note {
             warning: true,
@@ -88,12 +94,7 @@ impl Gates {
             let known = names.into_iter().find(|known| *known == name);
             given.insert(known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?, on);
         }
-        let gates = Self(given);
-        if gates.on("LeaseCheckpointPersist") && !gates.on("LeaseCheckpoint") {
-            return Err("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint"
-                .to_owned());
-        }
-        Ok(gates)
+        Ok(Self(given))
     }
 
     /// Whether a gate of the table is on: by its own name, by one that sets all of its kind, or by itself.

@@ -53,7 +53,7 @@ pub fn help(what: &str) -> String {
                 group || flag.name.contains(word) || flag.help.to_lowercase().contains(word)
             });
             if found.is_empty() {
-                format!("No flag has to do with {word:?}; {program} --help=all shows all.\n")
+                format!("No flag matches {word:?}; {program} --help=all lists all flags.\n")
             } else {
                 found
             }
@@ -63,16 +63,16 @@ pub fn help(what: &str) -> String {
 
 fn first_screen(program: &str) -> String {
     let mut text = format!(
-        "Conclave is a small, strongly consistent store for coordination. It speaks etcd's v3 API.
+        "Conclave is a strongly consistent key-value store that implements the etcd v3 API.
 
-  {program}                          start a member: without flags a cluster of one, for trying it out
-  {program} --help=all               all flags; --help=WORD: those that have to do with a word or a group
-  {program} --version                the version
-  {program} gateway --help           one address for all members
-  {program} grpc-proxy --help        answers many clients that ask alike in place of members
-  {program} completion SHELL         completions for bash, zsh or fish
+  {program}                          Start a member; without flags, a single-member cluster
+  {program} --help=all               List all flags; --help=WORD searches flags and groups
+  {program} --version                Print the version
+  {program} gateway --help           Forward TCP connections to the members
+  {program} grpc-proxy --help        Proxy gRPC, caching reads and merging watches
+  {program} completion SHELL         Print completions for bash, zsh or fish
 
-Flags to begin with:
+Common flags:
 "
     );
     for name in FIRST {
@@ -96,12 +96,12 @@ Flags to begin with:
         }
     }
     let groups: Vec<_> = groups.iter().map(|(group, count)| format!("{} ({count})", group.to_lowercase())).collect();
-    wrapped(&mut text, "\nGroups of flags: ", &groups.join(", "), "  ");
+    wrapped(&mut text, "\nFlag groups: ", &groups.join(", "), "  ");
     wrapped(
         &mut text,
         "\n",
-        "Flags are written --name=value or --name value. Each has an environment variable, ETCD_ and its name in capitals \
-         (ETCD_DATA_DIR), or CONCLAVE_ for those of Conclave's own. A flag and its variable must not both be set.",
+        "Write flags as --name=value or --name value. Each has an environment variable, such as ETCD_DATA_DIR; the conclave \
+         group uses the prefix CONCLAVE_. Do not set both a flag and its variable.",
         "",
     );
     text
@@ -124,19 +124,18 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
         match flag.standing {
             Standing::Works => {}
             Standing::NoEffect(why) => wrapped(&mut text, "      No effect here, because ", why, "      "),
-            Standing::Refused(why) => wrapped(&mut text, "      Refused: ", why, "      "),
         }
     }
     text
 }
 
 /// What is to be written behind a flag, with its unit.
-fn placeholder(flag: &Flag) -> String {
+pub(super) fn placeholder(flag: &Flag) -> String {
     let unit = |end: &str| flag.name.ends_with(end);
     match flag.kind {
         Kind::Bool => "true|false".to_owned(),
         Kind::Choice(words) | Kind::Word(words) => words.join("|").trim_start_matches('|').to_owned(),
-        Kind::Duration => "TIME".to_owned(),
+        Kind::Duration => "DURATION".to_owned(),
         Kind::Urls | Kind::Origins => "URLS".to_owned(),
         Kind::Gates => "NAME=true,…".to_owned(),
         Kind::Number | Kind::Signed if unit("bytes") => "BYTES".to_owned(),
@@ -144,7 +143,7 @@ fn placeholder(flag: &Flag) -> String {
         Kind::Number if matches!(flag.name, "heartbeat-interval" | "election-timeout") => "MS".to_owned(),
         Kind::Number | Kind::Signed => "N".to_owned(),
         Kind::Text if unit("file") => "FILE".to_owned(),
-        Kind::Text if unit("dir") => "FOLDER".to_owned(),
+        Kind::Text if unit("dir") => "DIR".to_owned(),
         Kind::Text => "TEXT".to_owned(),
     }
 }

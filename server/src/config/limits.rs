@@ -14,6 +14,8 @@ pub struct LimitsConfig {
     pub header_bytes: u32,
     /// Connections of clients at a time: in all, and from one address.
     pub connections: usize,
+    /// The operator set `connections`; otherwise it shrinks to the open file limit without a warning.
+    pub connections_given: bool,
     pub connections_per_address: usize,
     /// Calls of a connection that may be taken back before the server has looked at them.
     pub pending_resets: usize,
@@ -46,7 +48,7 @@ const MOST_HEADER_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
     let time = |name: &str| match values.duration(name) {
-        time if time.is_zero() => Err(format!("--{name} must be >0: nobody could connect")),
+        time if time.is_zero() => Err(format!("--{name} must be >0")),
         time => Ok(time),
     };
     let count = |name: &str| match values.size(name)? {
@@ -61,24 +63,30 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
             ));
         }
     };
+    let mut txn_all_ops = count("max-txn-all-ops")?;
+    if !values.0.is_set("max-txn-all-ops") {
+        // etcd allows `--max-txn-ops` entries in each of a transaction's three lists.
+        txn_all_ops = txn_all_ops.max(values.size("max-txn-ops")?.saturating_mul(3));
+    }
     Ok(LimitsConfig {
         handshake: time("tls-handshake-timeout")?,
         headers: time("request-header-timeout")?,
         header_bytes,
         connections: count("max-connections")?,
+        connections_given: values.0.is_set("max-connections"),
         connections_per_address: count("max-connections-per-address")?,
         pending_resets: count("max-pending-resets")?,
         error_resets: count("max-error-resets")?,
         watchers: count("max-watchers")?,
         watchers_per_connection: count("max-watchers-per-connection")?,
         leases: count("max-leases")?,
-        txn_all_ops: count("max-txn-all-ops")?,
+        txn_all_ops,
         txn_depth: count("max-txn-depth")?,
         reply_bytes: count("max-reply-bytes")?,
         incomplete_bytes: count("max-incomplete-bytes")?,
         writes: count("max-writes")?,
         requests_per_user: u32::try_from(values.number("max-requests-per-user"))
-            .map_err(|_| "--max-requests-per-user: that is more than anybody can ask")?,
+            .map_err(|_| "--max-requests-per-user is too large")?,
         password_threads: super::threads(values, "password-threads", 1)?,
     })
 }

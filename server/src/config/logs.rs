@@ -53,14 +53,13 @@ pub struct Rotation {
 
 pub(super) fn check(values: &Values<'_>) -> Result<LogConfig, String> {
     match &*values.text("logger") {
-        "zap" => {}
-        "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
+        "zap" | "capnslog" => {}
         other => return Err(format!("unknown logger option {other:?}")),
     }
-    let level = match &*values.text("log-level") {
+    let level = match &*values.text("log-level").to_lowercase() {
         "debug" => tracing::Level::DEBUG,
         "info" => tracing::Level::INFO,
-        "warn" => tracing::Level::WARN,
+        "warn" | "warning" => tracing::Level::WARN,
         // Nothing is logged above error but the last word of a member that stops.
         "error" | "dpanic" | "panic" | "fatal" => tracing::Level::ERROR,
         other => return Err(format!("unrecognized level: {other:?}")),
@@ -117,7 +116,8 @@ fn rotation(values: &Values<'_>, outputs: &[LogOutput]) -> Result<Rotation, Stri
 }
 
 pub(super) fn parse_rotation(json: &str) -> Result<Rotation, String> {
-    serde_json::from_str(json).map_err(|error| {
+    // Go matches JSON keys in any case, and no value that is used here is a string.
+    serde_json::from_str(&json.to_lowercase()).map_err(|error| {
         let what = if error.is_data() { "invalid" } else { "improperly formatted" };
         format!("{what} log rotation config: {error}")
     })

@@ -5,8 +5,8 @@
 //! a sentence that says what to change.
 //!
 //! *Invariants*
-//! - Every flag of etcd 3.7 parses (`tests::every_flag_of_etcd`). One that has no effect here is warned about when it
-//!   differs from its default; one that would promise what is not kept (TLS, tokens) stops the start.
+//! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_flag_of_etcd`, [`legacy`]). A flag without effect gives a warning when it
+//!   differs from its default.
 //! - A flag and its variable together are refused, never silently decided (`tests::conflict`). A file is the whole
 //!   configuration: what stands beside it is named in a warning (`tests::files`).
 //! - Every flag stands in the help and in the completions, because all are made from one table ([`flags`]).
@@ -26,6 +26,7 @@ mod flags;
 mod gates;
 mod health_checks;
 mod help;
+mod legacy;
 mod limits;
 mod logs;
 mod parse;
@@ -37,8 +38,12 @@ mod url;
 mod value;
 mod yaml;
 
+#[cfg(test)]
+mod compatibility_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
+#[cfg(test)]
+mod reference;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
@@ -49,7 +54,7 @@ use std::{
     time::Duration,
 };
 
-pub use addresses::{initial_cluster, named_members};
+pub use addresses::{initial_cluster, named_members, same_urls, url_mismatch};
 pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
 pub use completion::completion;
@@ -90,15 +95,15 @@ pub struct Config {
     pub log_dir: Option<PathBuf>,
     pub forced: ForcedConfig,
     pub listen_client: Vec<Endpoint>,
-    pub listen_peer: Vec<Url>,
+    pub listen_peer: Vec<Endpoint>,
     pub listen_metrics: Vec<Endpoint>,
     /// For HTTP alone; if there are any, those for clients are for gRPC alone.
     pub listen_client_http: Vec<Endpoint>,
     pub advertise_client: Vec<Endpoint>,
-    pub advertise_peer: Vec<Url>,
+    pub advertise_peer: Vec<Endpoint>,
     /// Members of a new cluster and where they are reached, by name; this member is among them. What is wrong with it
     /// matters only when there is a member to be made of it: etcd looks at it only then.
-    pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
+    pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, String>,
     pub initial_cluster_token: String,
     /// Who names the members of a new cluster instead.
     pub discovery: Option<Discovery>,
@@ -191,7 +196,7 @@ pub enum Mode {
     /// The member that the initial cluster names, or nothing, which becomes it.
     Bootstrap,
     /// A member, or nothing, which joins the cluster whose members are reached at these peer URLs.
-    Join(Vec<Url>),
+    Join(Vec<Endpoint>),
     /// A member, and of these ids where one is given.
     Resume { cluster: Option<u64>, member: Option<u64> },
 }
@@ -333,11 +338,11 @@ fn check(mut given: Given) -> Result<Config, String> {
         max_concurrent_streams: streams(&values),
         http2: Http2::from_str(&values.text("http2"), false).expect("the flag has the same choices"),
         keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
-        keepalive_interval: Some(values.duration("grpc-keepalive-interval")).filter(|time| !time.is_zero()),
+        keepalive_interval: keepalive_interval(&values),
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),
         reuse_port: values.boolean("socket-reuse-port"),
         quota_bytes: Some(values.signed("quota-backend-bytes")).filter(|quota| *quota != 0).unwrap_or(DEFAULT_QUOTA),
-        compaction: compaction::check(&values)?,
+        compaction: compaction::check(&values, &mut notes)?,
         checks: checks(&values)?,
         downgrade_check: values.duration("downgrade-check-time"),
         watch_progress_interval: values.duration("watch-progress-notify-interval").max(MIN_PROGRESS_INTERVAL),
@@ -353,11 +358,17 @@ fn check(mut given: Given) -> Result<Config, String> {
         watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(64 * 1024),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
         max_learners: learners(&values)?,
-        jwt: tokens::parse(&values.text("auth-token"))?,
+        jwt: tokens::parse(&values.text("auth-token"), &mut notes)?,
         token_ttl: token_ttl(&values),
         bcrypt_cost: bcrypt_cost(&values, &mut notes),
         notes,
     })
+}
+
+/// As in etcd, a zero interval or timeout turns pings off.
+fn keepalive_interval(values: &Values<'_>) -> Option<Duration> {
+    let (interval, timeout) = (values.duration("grpc-keepalive-interval"), values.duration("grpc-keepalive-timeout"));
+    (!interval.is_zero() && !timeout.is_zero()).then_some(interval)
 }
 
 fn streams(values: &Values<'_>) -> u32 {
@@ -390,19 +401,21 @@ fn bcrypt_cost(values: &Values<'_>, notes: &mut Vec<Note>) -> u32 {
     })
 }
 
-/// Refuses what would promise too much, and notes what has no effect.
+/// Warns about settings that have no effect.
 fn standing(given: &Given, notes: &mut Vec<Note>) -> Result<(), String> {
     for (flag, value) in given.all() {
         if is_default(flag, value) {
             continue;
         }
-        judge(flag.standing, format!("--{}={value}", flag.name), notes)?;
+        warn_if_ineffective(flag.standing, format!("--{}={value}", flag.name), notes);
     }
     let gates = Gates::parse(given.get("feature-gates").unwrap_or_default())?;
     for gate in gates.changed() {
-        judge(gate.standing, format!("--feature-gates={}={}", gate.name, !gate.on), notes)?;
+        warn_if_ineffective(gate.standing, format!("--feature-gates={}={}", gate.name, !gate.on), notes);
     }
-    if !given.is_set("name") {
+    if !given.is_set("name")
+        && ["initial-cluster", "discovery-srv", "discovery-token"].iter().any(|flag| given.is_set(flag))
+    {
         notes.push(Note {
             warning: true,
             message: "the default name is in use; give each member a --name of its own".to_owned(),
@@ -412,15 +425,9 @@ fn standing(given: &Given, notes: &mut Vec<Note>) -> Result<(), String> {
     Ok(())
 }
 
-fn judge(standing: Standing, flag: String, notes: &mut Vec<Note>) -> Result<(), String> {
-    match standing {
-        Standing::Works => Ok(()),
-        Standing::NoEffect(why) => {
-            let message = format!("accepted, no effect here, because {why}");
-            notes.push(Note { warning: true, message, about: ("flag", flag) });
-            Ok(())
-        }
-        Standing::Refused(why) => Err(format!("{flag}: {why}")),
+fn warn_if_ineffective(standing: Standing, flag: String, notes: &mut Vec<Note>) {
+    if let Standing::NoEffect(why) = standing {
+        notes.push(Note::warning(&format!("accepted, no effect here, because {why}"), "flag", flag));
     }
 }
 
@@ -441,7 +448,7 @@ fn is_default(flag: &Flag, given: &str) -> bool {
 
 /// Conclave's own modes exclude each other and say for certain what etcd's flags leave to what the disk holds.
 fn mode(values: &Values<'_>) -> Result<Mode, String> {
-    let join = values.urls("join")?;
+    let join = values.endpoints("join")?;
     let (bootstrap, resume) = (values.boolean("bootstrap"), values.boolean("resume"));
     let existing = values.text("initial-cluster-state") == "existing";
     let modes = [("--bootstrap", bootstrap), ("--join", !join.is_empty()), ("--resume", resume)];
@@ -456,7 +463,7 @@ fn mode(values: &Values<'_>) -> Result<Mode, String> {
     if !resume && expected != (None, None) {
         return Err("--expect-cluster-id and --expect-member-id belong to --resume".to_owned());
     }
-    join.iter().try_for_each(Url::check_reachable)?;
+    join.iter().try_for_each(Endpoint::check_reachable)?;
     Ok(match (bootstrap, resume, existing) {
         (true, ..) => Mode::Bootstrap,
         (_, true, _) => Mode::Resume { cluster: expected.0, member: expected.1 },
@@ -614,13 +621,6 @@ impl Values<'_> {
         match self.text(name) {
             text if text.is_empty() => Ok(Vec::new()),
             text => Endpoint::parse_list(&text),
-        }
-    }
-
-    fn urls(&self, name: &str) -> Result<Vec<Url>, String> {
-        match self.text(name) {
-            text if text.is_empty() => Ok(Vec::new()),
-            text => Url::parse_list(&text),
         }
     }
 }

@@ -6,6 +6,7 @@ use super::{
     StartError, file,
     flags::{FLAGS, Flag, Kind},
     gates::Gates,
+    legacy::Legacy,
     url::Endpoint,
     value,
 };
@@ -13,32 +14,26 @@ use super::{
 /// The field of a log line that names a variable.
 const VARIABLE: &str = "environment-variable";
 
-/// Flags of etcd 0.4 that etcd takes to this day and does nothing with (`etcdmain.ignored`); those of its own tests left out.
-const OF_OLD: &[&str] = &[
-    "cluster-active-size",
-    "cluster-remove-delay",
-    "cluster-sync-interval",
-    "config",
-    "force",
-    "max-result-buffer",
-    "max-retry-attempts",
-    "peer-election-timeout",
-    "peer-heartbeat-interval",
-    "retry-interval",
-    "snapshot",
-    "v",
-    "vv",
-];
+/// Flags for which etcd reads an empty value, or zero, as the default.
+const EMPTY_IS_DEFAULT: &[&str] =
+    &["auto-compaction-mode", "auto-compaction-retention", "log-format", "log-level", "logger", "tls-min-version"];
+const ZERO_IS_DEFAULT: &[&str] =
+    &["max-concurrent-streams", "snapshot-catchup-entries", "snapshot-count", "watch-progress-notify-interval"];
+/// Counts that etcd parses as signed numbers.
+const SIGNED_COUNTS: &[&str] = &["backend-batch-limit", "compaction-batch-limit", "max-learners"];
 
 /// What was said, and what is worth telling the operator about it once there is a log.
 #[derive(Debug, Default)]
 pub(super) struct Given {
     values: BTreeMap<&'static str, String>,
+    on_command_line: BTreeSet<&'static str>,
     pub(super) notes: Vec<Note>,
     /// Help was asked for, and of what: nothing, `all` or a word.
     pub(super) help: Option<String>,
     /// It is a configuration file's, where not all defaults are those of a start line.
     pub(super) from_file: bool,
+    /// The command line has `--discovery`, which is an error only at the first start.
+    pub(super) v2_discovery: bool,
 }
 
 /// Something to be logged when the log stands.
@@ -48,6 +43,12 @@ pub struct Note {
     pub message: String,
     /// A field of the line: name and value.
     pub about: (&'static str, String),
+}
+
+impl Note {
+    pub(super) fn warning(message: &str, field: &'static str, value: String) -> Self {
+        Self { warning: true, message: message.to_owned(), about: (field, value) }
+    }
 }
 
 impl Given {
@@ -70,12 +71,20 @@ impl Given {
         FLAGS.iter().filter_map(|flag| Some((flag, self.values.get(flag.name)?.as_str())))
     }
 
-    pub(super) fn set(&mut self, flag: &Flag, value: String) {
+    /// Validates and stores a value. Feature gates accumulate; any other value replaces the previous one.
+    pub(super) fn set(&mut self, flag: &Flag, value: &str) -> Result<(), String> {
+        let value = normalize(flag, value);
+        check(flag, value)?;
+        let value = match self.get(flag.name) {
+            Some(earlier) if flag.kind == Kind::Gates => format!("{earlier},{value}"),
+            _ => value.to_owned(),
+        };
         self.values.insert(flag.name, value);
+        Ok(())
     }
 
     pub(super) fn warn(&mut self, message: &str, name: &'static str, value: String) {
-        self.notes.push(Note { warning: true, message: message.to_owned(), about: (name, value) });
+        self.notes.push(Note::warning(message, name, value));
     }
 
     fn info(&mut self, message: &str, name: &'static str, value: String) {
@@ -101,7 +110,7 @@ pub(super) fn parse(
         return Ok(given);
     };
     let mut read = file::read(&path).map_err(StartError::refused)?;
-    read.info("loaded the configuration file; flags and environment variables beside it do not count", "path", path);
+    read.info("loaded the configuration file; flags and environment variables are ignored", "path", path);
     for (flag, _) in given.all().filter(|(flag, _)| flag.name != "config-file") {
         read.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
     }
@@ -139,32 +148,44 @@ fn from_arguments(given: &mut Given, arguments: impl IntoIterator<Item = String>
             return Ok(());
         }
         let Some(flag) = find(name) else {
-            if OF_OLD.contains(&name) {
-                given.warn("flag is no longer supported, nothing follows from it", "flag", format!("--{name}"));
-                continue;
+            let undefined = || StartError::usage(format!("flag provided but not defined: -{name}{}", similar(name)));
+            let legacy = Legacy::find(name).ok_or_else(undefined)?;
+            let value = take_value(name, value, legacy.is_boolean(), &mut arguments)?;
+            if name == "proxy" && !matches!(&*value, "off" | "") {
+                // Ignoring the flag would start a member where the operator expects a proxy.
+                return Err(StartError::refused(
+                    "--proxy: the v2 proxy is not supported; use `grpc-proxy` or `gateway`".to_owned(),
+                ));
             }
-            return Err(StartError::usage(format!("flag provided but not defined: -{name}{}", similar(name))));
+            given.v2_discovery |= name == "discovery" && !value.is_empty();
+            let invalid = |why| StartError::usage(format!("invalid value {value:?} for flag -{name}: {why}"));
+            legacy.apply(given, name, &value).map_err(invalid)?;
+            continue;
         };
-        let value = match (value, flag.kind) {
-            (Some(value), _) => value.to_owned(),
-            (None, Kind::Bool) => "true".to_owned(),
-            (None, _) => {
-                arguments.next().ok_or_else(|| StartError::usage(format!("flag needs an argument: -{name}")))?
-            }
-        };
+        let value = take_value(name, value, flag.kind == Kind::Bool, &mut arguments)?;
+        given.on_command_line.insert(flag.name);
         let what = if flag.kind == Kind::Bool { "invalid boolean value" } else { "invalid value" };
         let joint = if flag.kind == Kind::Bool { "for" } else { "for flag" };
-        check(flag, &value).map_err(|why| StartError::usage(format!("{what} {value:?} {joint} -{name}: {why}")))?;
-        given.set(flag, value);
+        given.set(flag, &value).map_err(|why| StartError::usage(format!("{what} {value:?} {joint} -{name}: {why}")))?;
     }
     Ok(())
+}
+
+/// The value after `=`, or else the next argument. A boolean flag takes no separate argument.
+fn take_value(
+    name: &str,
+    attached: Option<&str>,
+    is_boolean: bool,
+    rest: &mut impl Iterator<Item = String>,
+) -> Result<String, StartError> {
+    let value = attached.or(is_boolean.then_some("true")).map(str::to_owned).or_else(|| rest.next());
+    value.ok_or_else(|| StartError::usage(format!("flag needs an argument: -{name}")))
 }
 
 fn from_environment(
     given: &mut Given,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(), StartError> {
-    let by_flag: BTreeSet<&str> = given.values.keys().copied().collect();
     for (variable, value) in environment {
         if !is_ours(&variable) {
             continue;
@@ -175,11 +196,14 @@ fn from_environment(
             continue;
         }
         let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
-            // Names only: what others put there (the password of bitnami's root) is nobody's to read in a log.
-            given.warn("unrecognized environment variable", VARIABLE, variable);
+            let name = variable.strip_prefix("ETCD_").unwrap_or_default().to_lowercase().replace('_', "-");
+            if Legacy::find(&name).is_none_or(|legacy| legacy.apply(given, &name, &value).is_err()) {
+                // Never log the value: Bitnami's chart keeps the root password in such a variable.
+                given.warn("unrecognized environment variable", VARIABLE, variable);
+            }
             continue;
         };
-        if by_flag.contains(flag.name) {
+        if given.on_command_line.contains(flag.name) {
             return Err(StartError::refused(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {variable}"
@@ -188,10 +212,10 @@ fn from_environment(
         if value.is_empty() {
             continue;
         }
-        check(flag, &value)
+        given
+            .set(flag, &value)
             .map_err(|why| StartError::refused(format!("invalid value {value:?} for {variable}: {why}")))?;
         given.info("recognized and used environment variable", VARIABLE, variable);
-        given.set(flag, value);
     }
     Ok(())
 }
@@ -200,8 +224,23 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
+/// Replaces the special values that etcd accepts by what they mean.
+fn normalize<'a>(flag: &Flag, text: &'a str) -> &'a str {
+    let is_negative = text.strip_prefix('-').is_some_and(|rest| match flag.kind {
+        Kind::Duration => value::duration(rest).is_some(),
+        _ => SIGNED_COUNTS.contains(&flag.name) && value::number(rest).is_some(),
+    });
+    let text = if is_negative { "0" } else { text };
+    let is_zero = value::duration(text).is_some_and(|time| time.is_zero());
+    if (text.is_empty() && EMPTY_IS_DEFAULT.contains(&flag.name)) || (is_zero && ZERO_IS_DEFAULT.contains(&flag.name)) {
+        flag.default
+    } else {
+        text
+    }
+}
+
 /// Whether a value is of the flag's kind; what is wrong with it in Go's words where Go has any.
-pub(super) fn check(flag: &Flag, text: &str) -> Result<(), String> {
+fn check(flag: &Flag, text: &str) -> Result<(), String> {
     let parsed = match flag.kind {
         Kind::Bool => value::boolean(text).is_some(),
         Kind::Number => value::number(text).is_some(),
@@ -231,11 +270,8 @@ pub(super) fn check(flag: &Flag, text: &str) -> Result<(), String> {
     if parsed { Ok(()) } else { Err("parse error".to_owned()) }
 }
 
-/// A hint when a known flag is a letter or two away, or has lost the `experimental-` that it had before etcd 3.7.
+/// A hint when a known flag is a letter or two away.
 fn similar(name: &str) -> String {
-    if matches!(name, "discovery" | "discovery-proxy") {
-        return " (etcd 3.7 has it in its help only; use --discovery-endpoints and --discovery-token)".to_owned();
-    }
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     closest(name, FLAGS.iter().map(|flag| flag.name))
         .map_or(String::new(), |close| format!(" (did you mean -{close}?)"))
@@ -243,7 +279,12 @@ fn similar(name: &str) -> String {
 
 /// The name that is at most two letters away.
 pub(super) fn closest(name: &str, names: impl Iterator<Item = &'static str>) -> Option<&'static str> {
-    names.map(|known| (distance(known, name), known)).min().filter(|(far, _)| *far <= 2).map(|(_, close)| close)
+    names
+        .filter(|known| known.len().abs_diff(name.len()) <= 2)
+        .map(|known| (distance(known, name), known))
+        .min()
+        .filter(|(far, _)| *far <= 2)
+        .map(|(_, close)| close)
 }
 
 /// Levenshtein's distance.

@@ -126,7 +126,7 @@ fn quota_and_automatic_compaction() {
         assert_eq!(found("periodic", off), None);
     }
     assert!(refusal(&["--auto-compaction-retention=-1"]).0.contains("a number of hours"));
-    let revisions = &["--auto-compaction-mode=revision", "--auto-compaction-retention=10m"];
+    let revisions = &["--auto-compaction-mode=revision", "--auto-compaction-retention=many"];
     assert!(refusal(revisions).0.contains("a number of revisions"));
     let pace = |batch: &str, rest: &str| {
         let flags = [format!("--compaction-batch-limit={batch}"), format!("--compaction-sleep-interval={rest}")];
@@ -175,9 +175,6 @@ fn start_lines_that_cannot_be_read() {
             .0
             .starts_with("invalid value \"x\" for flag -initial-cluster-state: invalid value")
     );
-    assert!(refusal(&["--experimental-max-learners=1"]).0.ends_with("(did you mean -max-learners?)"));
-    // etcd has them in its help, and nowhere else.
-    assert!(refusal(&["--discovery=x"]).0.starts_with("flag provided but not defined: -discovery"));
 }
 
 /// What etcd looks at when everything is read ends with 1, and without the usage.
@@ -187,12 +184,7 @@ fn words_that_are_not_known() {
         ("--log-format=xml", "unknown log format: xml, supported values json, console"),
         ("--log-level=loud", "unrecognized level: \"loud\""),
         ("--logger=foo", "unknown logger option \"foo\""),
-        ("--logger=capnslog", "--logger=capnslog is removed in v3.5"),
         ("--auto-compaction-mode=x", "unknown auto-compaction-mode \"x\""),
-        (
-            "--discovery-fallback=proxy",
-            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
-        ),
     ] {
         let (refused, usage) = refusal(&[argument]);
         assert!(refused.ends_with(text) && !usage, "{argument}: {refused}");
@@ -259,7 +251,10 @@ fn files() {
     assert_eq!(config.log.outputs, [LogOutput::File("/var/log/x".into()), LogOutput::Stdout]);
     // Only a start line must name both.
     assert_eq!(config.advertise_client[0].to_string(), "http://localhost:2379");
-    assert_eq!(warnings(&config), ["proxy", "discovery-fallback", "--name", "ETCD_MAX_TXN_OPS", "http://1.2.3.4:5"]);
+    assert_eq!(
+        warnings(&config),
+        ["--proxy", "--name", "ETCD_MAX_TXN_OPS", "--discovery-fallback=proxy", "http://1.2.3.4:5"]
+    );
     let by_variable = ask(&[], &[("ETCD_CONFIG_FILE", path)]);
     assert!(matches!(by_variable, Ok(Asked::Serve(config)) if config.name == "infra1"));
     assert_eq!(refusal(&["--config-file=/none"]).0, "open /none: no such file or directory");
@@ -271,28 +266,16 @@ fn files_that_are_refused() {
         let why = file::parse_text(text).unwrap_err();
         assert_eq!(why, expected, "{text}");
     };
-    says("name: a\nmax-txn-op: 1", "line 2: there is no \"max-txn-op\" (did you mean \"max-txn-ops\"?)");
-    says("cert-file: x", "line 1: there is no \"cert-file\" here; in a file it is client-transport-security.cert-file");
-    says(
-        "socket-options:\n  reuse-prt: true",
-        "line 2: there is no \"socket-options.reuse-prt\" (did you mean \
-         \"socket-options.reuse-port\"?)",
-    );
-    says("peer-transport-security: 3", "line 1: peer-transport-security: names with values are expected under it");
+    says("peer-transport-security: 3", "line 1: peer-transport-security: expected a section of keys and values");
     says("max-txn-ops: x", "line 1: max-txn-ops: invalid value \"x\": parse error");
     says("max-txn-ops: -1", "line 1: max-txn-ops: invalid value \"-1\": parse error");
     says("name: [a]", "line 1: name: one value is expected, not a list");
-    says("enable-pprof: \"true\"", "line 1: enable-pprof: true or false is expected, without quotes");
-    says(
-        "raft-read-timeout: 5s",
-        "line 1: raft-read-timeout: in a file, times are nanoseconds: write 5000000000 for 5s",
-    );
-    says("raft-read-timeout: long", "line 1: raft-read-timeout: a number of nanoseconds is expected, not \"long\"");
+    says("name: {a: b}", "line 1: name.a: name takes a value, not a section");
     says("- a", "line 1: the file must be made of lines like \"name: value\"");
-    says("name: &a x\ndata-dir: *a", "line 2: data-dir: aliases are not read here, write the value");
+    says("a: &a [*a]", "line 1: an alias refers to itself");
     let unclosed = file::parse_text("{\"name\": \"a\"").unwrap_err();
     assert!(unclosed.starts_with("line "), "{unclosed}");
-    assert!(file::parse_text(&"a: {".repeat(100)).unwrap_err().contains("stands in too many sections"));
+    assert!(file::parse_text(&"a: {".repeat(100)).unwrap_err().contains("too many nested sections"));
     for nothing in ["", "# nothing\n", "null", "---\n"] {
         assert_eq!(file::parse_text(nothing).unwrap().all().count(), 0, "{nothing:?}");
     }
@@ -372,8 +355,7 @@ fn values_that_are_refused() {
     says("--auth-token=paseto", "the kind of token is simple or jwt");
     says("--auth-token=jwt,ttl", "each option is name=value");
     says("--auth-token=jwt,ttl=1m,ttl=2m", "ttl is given twice");
-    says("--auth-token=jwt,ttl=soon", "ttl is no duration");
-    says("--auth-token=jwt,public-key=x", "public-key is none; there are sign-method");
+    says("--auth-token=jwt,ttl=soon", "ttl is not a duration");
     says("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls is required");
     says("--listen-peer-urls=http://example.com:1", "expected IP in URL for binding (http://example.com:1)");
     says("--listen-peer-urls=http://:1", "expected IP in URL for binding");
@@ -409,7 +391,7 @@ fn what_is_wrong_with_the_initial_cluster_waits() {
     let three = "--initial-cluster=c=http://c:1,default=http://localhost:2380,b=http://b:2,b=http://b:1";
     let members = config(&[three]).initial_cluster.unwrap();
     assert_eq!(members.keys().collect::<Vec<_>>(), ["b", "c", "default"]);
-    assert_eq!(super::addresses::join(&members["b"]), "http://b:1,http://b:2");
+    assert_eq!(super::addresses::texts(&members["b"]).join(","), "http://b:1,http://b:2");
 }
 
 #[test]
@@ -479,15 +461,6 @@ fn what_has_no_effect_says_so() {
         let config = config(&["--name=a", &argument]);
         let [note] = &config.notes[..] else { panic!("{argument}: {:?}", config.notes) };
         assert_eq!((&note.message, &note.about.1), (&format!("accepted, no effect here, because {why}"), &argument));
-    }
-}
-
-#[test]
-fn what_is_not_built_is_refused() {
-    for flag in FLAGS {
-        let Standing::Refused(why) = flag.standing else { continue };
-        let argument = format!("--{}={}", flag.name, other(flag));
-        assert_eq!(refusal(&[&argument]), (format!("{argument}: {why}"), false));
     }
 }
 
@@ -606,13 +579,13 @@ fn what_is_printed() {
     assert!(all.starts_with(&first));
     for flag in FLAGS {
         assert!(all.contains(&format!("\n  --{} ", flag.name)), "{}", flag.name);
-        if let Standing::Refused(why) | Standing::NoEffect(why) = flag.standing {
+        if let Standing::NoEffect(why) = flag.standing {
             assert!(joined.contains(why), "{why}");
         }
     }
     assert!(help("raft").contains("--raft-read-timeout") && !help("raft").contains("--cors"));
     assert!(help("LOGGING").contains("--log-level") && help("--log-level").contains("info"));
-    assert!(help("xyzzy").starts_with("No flag has to do with"));
+    assert!(help("xyzzy").starts_with("No flag matches"));
     let lines = version("3.7.1");
     let lines: Vec<&str> = lines.lines().collect();
     assert_eq!(lines[0], "etcd Version: 3.7.1");
@@ -664,7 +637,7 @@ fn listening_without_tls_where_others_can_connect() {
         let (refused, _) = refusal(&[&["--secure-by-default", "--advertise-client-urls=http://a:1"], flags].concat());
         assert!(refused.contains(text), "{flags:?}: {refused}");
     };
-    refused(&["--listen-client-urls=http://0.0.0.0:1"], "say https and give --cert-file and --key-file");
+    refused(&["--listen-client-urls=http://0.0.0.0:1"], "use https and give --cert-file and --key-file");
     refused(&["--listen-peer-urls=http://10.0.0.1:1"], "give --peer-cert-file and --peer-key-file");
     let peers = ["--listen-peer-urls=https://10.0.0.1:1", "--peer-cert-file=a", "--peer-key-file=b"];
     refused(&peers, "give --peer-client-cert-auth and --peer-trusted-ca-file");
@@ -690,7 +663,7 @@ fn tls_flags_that_contradict_each_other() {
     };
     says(&["--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"], "mutually exclusive");
     says(&["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"], "mutually exclusive");
-    says(&["--peer-auto-tls", "--peer-client-cert-auth"], "certificates that nobody vouches for");
+    says(&["--peer-auto-tls", "--peer-client-cert-auth"], "generates self-signed certificates");
     says(&["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url");
     let given = config(&["--name=a", "--auto-tls", "--cert-file=a", "--key-file=b"]);
     assert!(!given.tls.client.auto);

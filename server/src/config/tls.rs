@@ -87,10 +87,9 @@ impl TlsFlags {
 /// The flags, and whether the listeners fit them.
 pub(super) fn check(values: &Values<'_>, urls: &Addresses, notes: &mut Vec<Note>) -> Result<TlsConfig, String> {
     let tls = flags(values, notes)?;
-    let listen_peer = urls.listen_peer.iter().cloned().map(Endpoint::from).collect();
     for (flag, urls, tls) in [
         ("listen-client-urls", &urls.listen_client, &tls.client),
-        ("listen-peer-urls", &listen_peer, &tls.peer),
+        ("listen-peer-urls", &urls.listen_peer, &tls.peer),
         ("listen-metrics-urls", &urls.listen_metrics, &tls.client),
         ("listen-client-http-urls", &urls.listen_client_http, &tls.client),
     ] {
@@ -141,8 +140,8 @@ fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String
     client.check_auto("--auto-tls", notes)?;
     peer.check_auto("--peer-auto-tls", notes)?;
     if peer.auto && peer.asks() {
-        return Err("--peer-auto-tls makes certificates that nobody vouches for, and --peer-client-cert-auth and \
-                    --peer-trusted-ca-file ask for others: give --peer-cert-file and --peer-key-file instead"
+        return Err("--peer-auto-tls generates self-signed certificates, which --peer-client-cert-auth and --peer-trusted-ca-file \
+                    cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"
             .to_owned());
     }
     Ok(TlsConfig { client, peer })
@@ -197,7 +196,7 @@ impl Listeners<'_> {
                 }
                 if secure_by_default && flag == "listen-peer-urls" && !url.is_loopback() && !tls.asks() {
                     return Err(format!(
-                        "--{flag}={url}: whoever reaches it could come in as a member, and --secure-by-default refuses that: \
+                        "--{flag}={url}: any host could connect as a member, and --secure-by-default refuses that: \
                          give --peer-client-cert-auth and --peer-trusted-ca-file"
                     ));
                 }
@@ -215,13 +214,11 @@ impl Listeners<'_> {
             if secure_by_default {
                 let prefix = tls.prefix;
                 return Err(format!(
-                    "--{flag}={url}: other hosts could connect without TLS, and --secure-by-default refuses that: say https \
+                    "--{flag}={url}: other hosts could connect without TLS, and --secure-by-default refuses that: use https \
                      and give --{prefix}cert-file and --{prefix}key-file, or listen on a loopback address"
                 ));
             }
-            warn(
-                "listening without TLS where other hosts can connect: whoever reaches this address can read and change everything",
-            );
+            warn("listening without TLS where other hosts can connect: traffic is not encrypted");
         }
         Ok(())
     }

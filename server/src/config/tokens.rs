@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::value;
+use super::{Note, value};
 
 /// What signed tokens are made and recognised with.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct JwtConfig {
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 /// None: simple tokens.
-pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
+pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Result<Option<JwtConfig>, String> {
     let refused = |why: &str| Err(format!("--auth-token: auth: invalid auth options: {why}"));
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -35,18 +35,23 @@ pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
     }
     match kind {
         "simple" => return Ok(None),
+        "" => {
+            notes.push(Note::warning("no token type is set; using simple tokens", "flag", "--auth-token".to_owned()));
+            return Ok(None);
+        }
         "jwt" => {}
         _ => return refused("the kind of token is simple or jwt"),
     }
-    if let Some((name, _)) = options.iter().find(|(name, _)| !KNOWN.contains(name)) {
-        return refused(&format!("{name} is none; there are {}", KNOWN.join(", ")));
+    for (name, _) in options.iter().filter(|(name, _)| !KNOWN.contains(name)) {
+        notes.push(Note::warning("unknown JWT options", "auth-token", (*name).to_owned()));
     }
     let option =
         |name: &str| options.iter().find(|(given, value)| *given == name && !value.is_empty()).map(|(_, value)| *value);
     let ttl = match option("ttl").map(value::duration) {
         None => DEFAULT_TTL,
-        Some(Some(ttl)) if ttl >= Duration::from_secs(1) => ttl,
-        Some(_) => return refused("ttl is no duration of a second or more, such as 10m"),
+        // Tokens state their expiry in whole seconds.
+        Some(Some(ttl)) => ttl.max(Duration::from_secs(1)),
+        Some(None) => return refused("ttl is not a duration, such as 10m"),
     };
     Ok(Some(JwtConfig {
         sign_method: option("sign-method").unwrap_or_default().to_owned(),

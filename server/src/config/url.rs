@@ -31,16 +31,16 @@ impl Url {
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let tls = match scheme {
+        let tls = match &*scheme.to_ascii_lowercase() {
             "http" => false,
             "https" => true,
             "unix" | "unixs" => {
-                return Err(format!("members reach each other over the network, by http or https, not by {text}"));
+                return Err(format!("expected an http or https URL: {text}"));
             }
             _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
         };
         let (address, path) = rest.find(['/', '?', '#']).map_or((rest, ""), |at| rest.split_at(at));
-        if !path.is_empty() {
+        if path.starts_with('/') {
             return Err(format!("URL must not contain a path: {text}"));
         }
         let no_port = || format!("URL address does not have the form \"host:port\": {text}");
@@ -52,11 +52,6 @@ impl Url {
         };
         let port = port.parse().map_err(|_| format!("invalid port {port:?} in URL: {text}"))?;
         Ok(Self { tls, host: host.to_owned(), port })
-    }
-
-    /// A list of them, sorted and each once, as etcd keeps them.
-    pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
-        sorted(text, Self::parse)
     }
 
     /// What can be bound: an address or localhost, since a name may mean other hosts too.
@@ -73,21 +68,9 @@ impl Url {
         self.host == "localhost"
             || self.host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())
     }
-
-    /// What can be told to others: not the empty host.
-    pub(super) fn check_reachable(&self) -> Result<(), String> {
-        if self.host.is_empty() { Err(format!("unexpected empty host ({self})")) } else { Ok(()) }
-    }
 }
 
-fn sorted<T: Ord>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
-    let mut all = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
-    all.sort();
-    all.dedup();
-    Ok(all)
-}
-
-/// Where clients reach a member: over the network, or by a socket in the file system of its host.
+/// Where clients or peers reach a member: over the network, or by a socket in the file system of its host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Endpoint {
     Network(Url),
@@ -124,8 +107,8 @@ impl Endpoint {
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (tls, path) = match text.split_once(':') {
-            Some(("unix", path)) => (false, path),
-            Some(("unixs", path)) => (true, path),
+            Some((scheme, path)) if scheme.eq_ignore_ascii_case("unix") => (false, path),
+            Some((scheme, path)) if scheme.eq_ignore_ascii_case("unixs") => (true, path),
             _ => return Url::parse(text).map(Self::Network),
         };
         match path.strip_prefix("//").unwrap_or(path) {
@@ -136,7 +119,30 @@ impl Endpoint {
 
     /// A list of them, sorted and each once, as etcd keeps them.
     pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
-        sorted(text, Self::parse)
+        let mut all = text.split(',').map(Self::parse).collect::<Result<Vec<_>, _>>()?;
+        all.sort();
+        all.dedup();
+        Ok(all)
+    }
+
+    /// Checks that the URL can be advertised.
+    ///
+    /// # Errors
+    /// If its host is empty.
+    pub fn check_reachable(&self) -> Result<(), String> {
+        match self.network() {
+            Some(url) if url.host.is_empty() => Err(format!("unexpected empty host ({self})")),
+            _ => Ok(()),
+        }
+    }
+
+    /// The same address with TLS if this one has none, and the reverse.
+    #[must_use]
+    pub fn with_other_scheme(&self) -> Self {
+        let mut other = self.clone();
+        let (Self::Network(Url { tls, .. }) | Self::Socket { tls, .. }) = &mut other;
+        *tls = !*tls;
+        other
     }
 
     /// It promises TLS.
@@ -148,7 +154,9 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn network(&self) -> Option<&Url> {
+    /// The host and port, unless this is a Unix socket.
+    #[must_use]
+    pub fn network(&self) -> Option<&Url> {
         if let Self::Network(url) = self { Some(url) } else { None }
     }
 
@@ -162,7 +170,10 @@ impl Endpoint {
     pub fn server_name(&self) -> String {
         match self {
             Self::Network(url) => url.host.clone(),
-            Self::Socket { path, .. } => path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+            Self::Socket { path, .. } => {
+                let name = path.file_name().unwrap_or_default().to_string_lossy();
+                name.split(':').next().unwrap_or_default().to_owned()
+            }
         }
     }
 }
@@ -192,6 +203,6 @@ mod tests {
         let texts: Vec<_> = list.iter().map(Endpoint::to_string).collect();
         assert_eq!(texts, ["http://b:1", "https://a:1", "unix:///a", "unix://c", "unixs://b"]);
         assert_eq!(Endpoint::parse("unixs:///run/a.sock").unwrap().server_name(), "a.sock");
-        assert!(Url::parse("unix:///run/a.sock").unwrap_err().contains("over the network"));
+        assert!(Url::parse("unix:///run/a.sock").unwrap_err().contains("expected an http or https URL"));
     }
 }

@@ -1,19 +1,20 @@
-//! A configuration file as paths and values, with the lines that they stand in. JSON is read too, because all of it is YAML.
+//! Flattens a YAML or JSON file into dotted paths and values, resolving aliases and merge keys.
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span};
+use std::{collections::BTreeMap, rc::Rc};
 
-/// What a path leads to.
+use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Value {
-    /// Nothing is written there, or `null`.
+    /// An empty value, or `null`.
     Nothing,
-    /// As it is written, without quotes.
-    Plain(String),
-    Quoted(String),
+    Scalar(String),
     List(Vec<String>),
+    /// A list that holds more than scalars. No setting takes one.
+    NestedList,
 }
 
-/// One value of the file: `client-transport-security.cert-file`, and what it is.
+/// A value with its path, such as `client-transport-security.cert-file`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) path: String,
@@ -21,82 +22,133 @@ pub(super) struct Entry {
     pub(super) line: usize,
 }
 
-/// Sections within sections: etcd's file has three levels at most.
-const DEPTH: usize = 8;
+const MAX_DEPTH: usize = 32;
+const MAX_ANCHORS: usize = 256;
+/// Bounds the flattened size, which aliases can make exponential in the size of the file.
+const MAX_EXPANDED_BYTES: usize = 4 << 20;
 
-/// The values of a file's first document, in their order.
-///
-/// # Errors
-/// What is wrong, and in which line.
+enum Node {
+    Null,
+    Scalar(String),
+    Sequence(Vec<Rc<Node>>),
+    /// Key, line and value.
+    Mapping(Vec<(String, usize, Rc<Node>)>),
+}
+
+/// Returns the values of the first document in order, or an error with its line.
 pub(super) fn entries(text: &str) -> Result<Vec<Entry>, String> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), entries: Vec::new() };
-    loop {
-        match reader.next()? {
-            (Event::StreamStart | Event::DocumentStart(_), _) => {}
-            (Event::MappingStart(..), _) => {
-                reader.section("", 0)?;
-                return Ok(reader.entries);
-            }
-            (Event::StreamEnd, _) => return Ok(Vec::new()),
-            (Event::Scalar(text, ScalarStyle::Plain, ..), _) if is_nothing(&text) => return Ok(Vec::new()),
-            (_, line) => return Err(format!("line {line}: the file must be made of lines like \"name: value\"")),
+    let mut reader =
+        Reader { parser: Parser::new_from_str(text.trim_start_matches('\u{feff}')), anchors: BTreeMap::new() };
+    let mut flat = Flattened { entries: Vec::new(), bytes: 0 };
+    if let Some((root, line)) = reader.node(0)? {
+        if !matches!(*root, Node::Null | Node::Mapping(_)) {
+            return Err(format!("line {line}: the file must be made of lines like \"name: value\""));
         }
+        flat.add("", line, &root, 0)?;
     }
+    Ok(flat.entries)
 }
 
 struct Reader<'input> {
-    parser: Parser<'input, saphyr_parser::StrInput<'input>>,
-    entries: Vec<Entry>,
+    parser: Parser<'input, StrInput<'input>>,
+    anchors: BTreeMap<usize, Rc<Node>>,
 }
 
-impl<'input> Reader<'input> {
-    fn next(&mut self) -> Result<(Event<'input>, usize), String> {
-        match self.parser.next_event() {
-            Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
-            Some(Err(error)) => Err(format!("line {}: {}", error.marker().line(), error.info())),
-            None => Ok((Event::StreamEnd, 0)),
+impl Reader<'_> {
+    /// Reads the next node and its line. `None` ends the enclosing collection.
+    fn node(&mut self, depth: usize) -> Result<Option<(Rc<Node>, usize)>, String> {
+        let (event, line) = match self.parser.next_event() {
+            Some(Ok((event, Span { start, .. }))) => (event, start.line()),
+            Some(Err(error)) => return Err(format!("line {}: {}", error.marker().line(), error.info())),
+            None => return Ok(None),
+        };
+        if depth > MAX_DEPTH || self.anchors.len() > MAX_ANCHORS {
+            return Err(format!("line {line}: the file has too many nested sections or anchors"));
         }
-    }
-
-    /// What stands between the start of a mapping, which was read, and its end.
-    fn section(&mut self, path: &str, depth: usize) -> Result<(), String> {
-        loop {
-            let (name, line) = match self.next()? {
-                (Event::MappingEnd, _) => return Ok(()),
-                (Event::Scalar(name, ..), line) => (name, line),
-                (_, line) => return Err(format!("line {line}: expected a name")),
-            };
-            let path = if path.is_empty() { name.into_owned() } else { format!("{path}.{name}") };
-            let value = match self.next()? {
-                (Event::MappingStart(..), line) if depth == DEPTH => {
-                    return Err(format!("line {line}: {path} stands in too many sections"));
-                }
-                (Event::MappingStart(..), _) => {
-                    self.section(&path, depth + 1)?;
-                    continue;
-                }
-                (Event::SequenceStart(..), _) => Value::List(self.list(&path)?),
-                (Event::Scalar(text, ScalarStyle::Plain, ..), _) if is_nothing(&text) => Value::Nothing,
-                (Event::Scalar(text, ScalarStyle::Plain, ..), _) => Value::Plain(text.into_owned()),
-                (Event::Scalar(text, ..), _) => Value::Quoted(text.into_owned()),
-                (_, line) => return Err(format!("line {line}: {path}: aliases are not read here, write the value")),
-            };
-            self.entries.push(Entry { path, value, line });
-        }
-    }
-
-    fn list(&mut self, path: &str) -> Result<Vec<String>, String> {
-        let mut items = Vec::new();
-        loop {
-            match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(items),
-                (Event::Scalar(text, ..), _) => items.push(text.into_owned()),
-                (_, line) => return Err(format!("line {line}: {path} must be a list of plain values")),
+        let (node, anchor) = match event {
+            Event::StreamStart | Event::DocumentStart(_) => return self.node(depth),
+            Event::Alias(anchor) => {
+                let node =
+                    self.anchors.get(&anchor).ok_or_else(|| format!("line {line}: an alias refers to itself"))?;
+                return Ok(Some((Rc::clone(node), line)));
             }
+            Event::Scalar(text, ScalarStyle::Plain, anchor, _)
+                if matches!(&*text, "" | "~" | "null" | "Null" | "NULL") =>
+            {
+                (Node::Null, anchor)
+            }
+            Event::Scalar(text, _, anchor, _) => (Node::Scalar(text.into_owned()), anchor),
+            Event::SequenceStart(anchor, ..) => {
+                let mut items = Vec::new();
+                while let Some((item, _)) = self.node(depth + 1)? {
+                    items.push(item);
+                }
+                (Node::Sequence(items), anchor)
+            }
+            Event::MappingStart(anchor, ..) => {
+                let mut pairs = Vec::new();
+                while let Some((key, line)) = self.node(depth + 1)? {
+                    match (&*key, self.node(depth + 1)?) {
+                        // YAML has the same bound for plain keys.
+                        (Node::Scalar(key), Some((value, _))) if key.len() <= 1024 => {
+                            pairs.push((key.clone(), line, value))
+                        }
+                        _ => return Err(format!("line {line}: expected a key and a value")),
+                    }
+                }
+                (Node::Mapping(pairs), anchor)
+            }
+            _ => return Ok(None),
+        };
+        let node = Rc::new(node);
+        if anchor != 0 {
+            self.anchors.insert(anchor, Rc::clone(&node));
         }
+        Ok(Some((node, line)))
     }
 }
 
-fn is_nothing(text: &str) -> bool {
-    matches!(text, "" | "~" | "null" | "Null" | "NULL")
+struct Flattened {
+    entries: Vec<Entry>,
+    bytes: usize,
+}
+
+impl Flattened {
+    fn add(&mut self, path: &str, line: usize, node: &Node, depth: usize) -> Result<(), String> {
+        self.count(path, line, depth)?;
+        let value = match node {
+            Node::Null => Value::Nothing,
+            Node::Scalar(text) => Value::Scalar(self.count(text, line, depth)?.to_owned()),
+            Node::Sequence(items) => {
+                let mut texts = Vec::new();
+                for item in items {
+                    let text = if let Node::Scalar(text) = &**item { text } else { "" };
+                    texts.push(self.count(text, line, depth)?.to_owned());
+                }
+                let is_flat = items.iter().all(|item| matches!(**item, Node::Scalar(_) | Node::Null));
+                if is_flat { Value::List(texts) } else { Value::NestedList }
+            }
+            Node::Mapping(pairs) => {
+                return pairs.iter().try_for_each(|(key, line, value)| match (&**key, &**value) {
+                    // Of several merged mappings the first takes precedence, so it is added last.
+                    ("<<", Node::Sequence(all)) => {
+                        all.iter().rev().try_for_each(|one| self.add(path, *line, one, depth + 1))
+                    }
+                    ("<<", _) => self.add(path, *line, value, depth + 1),
+                    _ if path.is_empty() => self.add(key, *line, value, depth + 1),
+                    _ => self.add(&format!("{path}.{key}"), *line, value, depth + 1),
+                });
+            }
+        };
+        self.entries.push(Entry { path: path.to_owned(), value, line });
+        Ok(())
+    }
+
+    fn count<'a>(&mut self, text: &'a str, line: usize, depth: usize) -> Result<&'a str, String> {
+        self.bytes += size_of::<Entry>() + text.len();
+        if self.bytes > MAX_EXPANDED_BYTES || depth > MAX_DEPTH {
+            return Err(format!("line {line}: the file is too large once its aliases are expanded"));
+        }
+        Ok(text)
+    }
 }

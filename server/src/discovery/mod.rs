@@ -23,13 +23,13 @@ use std::collections::BTreeMap;
 
 pub use srv::for_clients;
 
-use crate::config::{Config, Discovery, Url};
+use crate::config::{Config, Discovery, Endpoint};
 
 /// The members of a new cluster, this one among them, by name.
 ///
 /// # Errors
 /// In etcd's words, where it has any.
-pub async fn members(config: &Config, how: &Discovery) -> Result<BTreeMap<String, Vec<Url>>, String> {
+pub async fn members(config: &Config, how: &Discovery) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     match how {
         Discovery::Srv(domain) => srv::members(config, domain).await,
         Discovery::Registry(registry) => registry::members(config, registry).await,

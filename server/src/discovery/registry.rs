@@ -7,7 +7,7 @@ use conclave_proto::etcdserverpb as pb;
 
 use super::call::{Service, call};
 use crate::{
-    config::{Config, Registry, Url, named_members},
+    config::{Config, Endpoint, Registry, named_members},
     members::member_id,
 };
 
@@ -18,9 +18,9 @@ const MOST_DOUBLINGS: u32 = 8;
 /// Who has written itself, in the order in which they came.
 struct Registered(Vec<(String, String)>);
 
-pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTreeMap<String, Vec<Url>>, String> {
+pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
-    let urls: Vec<String> = config.advertise_peer.iter().map(Url::to_string).collect();
+    let urls: Vec<String> = config.advertise_peer.iter().map(Endpoint::to_string).collect();
     let own_key = format!("{prefix}/members/{:x}", member_id(&urls, &registry.token).0);
     let own: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
     let service = Service::new(registry)?;

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use super::dns::{Record, Resolver};
-use crate::config::{Config, SrvDomain, Url};
+use crate::config::{Config, Endpoint, SrvDomain, Url};
 
-pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Url>>, String> {
+pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let own = addresses(&config.advertise_peer).await?;
     let resolver = Resolver::of_the_system();
     let suffix = if domain.service.is_empty() { String::new() } else { format!("-{}", domain.service) };
@@ -20,7 +20,7 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
             Ok(found) => {
                 tracing::info!(service, found = ?found, "got cluster for SRV");
                 for (name, url) in found {
-                    members.entry(name).or_insert_with(Vec::new).push(url);
+                    members.entry(name).or_insert_with(Vec::new).push(url.into());
                 }
             }
             Err(why) => failed.push(format!("error querying DNS SRV records for _{service} {why}")),
@@ -55,9 +55,9 @@ pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>,
     if found.is_empty() { Err(failed.join("; ")) } else { Ok(found) }
 }
 
-async fn addresses(urls: &[Url]) -> Result<Vec<SocketAddr>, String> {
+async fn addresses(urls: &[Endpoint]) -> Result<Vec<SocketAddr>, String> {
     let mut all = Vec::new();
-    for url in urls {
+    for url in urls.iter().filter_map(Endpoint::network) {
         all.extend(resolve(&url.host, url.port).await?);
     }
     Ok(all)

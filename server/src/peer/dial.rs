@@ -12,7 +12,6 @@ use std::{
 use bytes::BytesMut;
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use rand::RngExt;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpSocket, TcpStream},
     time::MissedTickBehavior,
@@ -27,7 +26,7 @@ use super::{
     wire::{self, MAGIC, Reader, WireError},
 };
 use crate::{
-    config::Url,
+    config::Endpoint,
     node::{Lane, Outbox, Stats},
     tls::Dialer,
     types::MemberId,
@@ -41,8 +40,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const GOOD: Duration = Duration::from_secs(5);
 /// The system's own patience with a host that does not answer is minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Finds dead connections that have nothing to say even when this process is stopped; our pings find the others.
-const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A member to dial.
 #[derive(Clone, Debug)]
@@ -195,20 +192,18 @@ pub async fn reach(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<T
 }
 
 pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEnd), DialError> {
-    let parsed = Url::parse(url).map_err(DialError::Address)?;
-    let connecting = reach(tls.local(), &parsed.host, parsed.port);
+    let parsed = Endpoint::parse(url).map_err(DialError::Address)?;
+    let connecting = super::socket::connect(tls.local(), &parsed);
     let failed = |source| DialError::Connect { url: url.to_owned(), source };
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
         .map_err(|_| failed(ErrorKind::TimedOut.into()))?
         .map_err(failed)?;
-    stream.set_nodelay(true).map_err(failed)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
-    SockRef::from(&stream).set_tcp_keepalive(&keepalive).map_err(failed)?;
-    if !parsed.tls {
+    if !parsed.tls() {
         return Ok(stream::plain(stream));
     }
-    let greeted = tokio::time::timeout(HELLO_TIMEOUT, tls.connect(&parsed.host, stream));
+    let host = parsed.server_name();
+    let greeted = tokio::time::timeout(HELLO_TIMEOUT, tls.connect(&host, stream));
     match greeted.await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(stream) => Ok(stream::secure(stream)),
         Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {

@@ -18,13 +18,14 @@ use std::{
 use bytes::BytesMut;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::{mpsc, watch},
     time::timeout,
 };
 
 use super::{
     MAX_STRANGERS,
+    socket::{Acceptor, ListenSocket},
     start::{HELLO_TIMEOUT, HandOver, Inside},
     wire::{MAGIC, WireError},
 };
@@ -43,7 +44,7 @@ const REST: Duration = Duration::from_millis(100);
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A socket, and who takes TLS off its connections, if there is any on them.
-pub(super) type Listener = (std::net::TcpListener, Option<Arc<tls::Server>>);
+pub(super) type Listener = (ListenSocket, Option<Arc<tls::Server>>);
 
 /// A connection that speaks as a member does.
 pub(super) struct Arrived {
@@ -74,7 +75,7 @@ pub(super) async fn open(
 ) {
     let (ways, strangers) = (Rc::new(Ways { members, http }), Places::new(MAX_STRANGERS, MAX_OF_ONE));
     for (listener, tls) in listeners {
-        match TcpListener::from_std(listener) {
+        match Acceptor::new(listener) {
             Ok(listener) => {
                 tokio::task::spawn_local(accept(listener, tls, Rc::clone(&ways), Arc::clone(&strangers)));
             }
@@ -85,20 +86,20 @@ pub(super) async fn open(
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
-async fn accept(listener: TcpListener, tls: Option<Arc<tls::Server>>, ways: Rc<Ways>, strangers: Arc<Places>) {
+async fn accept(listener: Acceptor, tls: Option<Arc<tls::Server>>, ways: Rc<Ways>, strangers: Arc<Places>) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 // One too many is closed at once.
-                let Ok(stranger) = strangers.take(Some(from.ip())) else { continue };
+                let Ok(stranger) = strangers.take(from) else { continue };
                 let (ways, tls) = (Rc::clone(&ways), tls.clone());
                 tokio::task::spawn_local(async move {
                     let met = match tls {
                         None => ways.meet(stream, stranger).await,
-                        Some(tls) => ways.meet_securely(stream, from.ip(), &tls, stranger).await,
+                        Some(tls) => ways.meet_securely(stream, from, &tls, stranger).await,
                     };
                     if let Err(error) = met {
-                        tracing::debug!(target: "conclave", %from, %error, "a connection on the peer port ended");
+                        tracing::debug!(target: "conclave", ?from, %error, "a connection on the peer port ended");
                     }
                 });
             }
@@ -119,7 +120,6 @@ impl Ways {
             return Err(WireError::Closed);
         }
         if first[0] == MAGIC[0] {
-            stream.set_nodelay(true)?;
             self.arrived(Wire::Plain(stream.into_std()?), stranger);
         } else if let Some(hand_over) = self.http.get() {
             hand_over(Inside::Plain(stream.into_std()?));
@@ -130,13 +130,12 @@ impl Ways {
     async fn meet_securely(
         &self,
         stream: TcpStream,
-        from: IpAddr,
+        from: Option<IpAddr>,
         tls: &tls::Server,
         stranger: Place,
     ) -> Result<(), WireError> {
-        stream.set_nodelay(true)?;
         let refused = |refused| WireError::Io(io::Error::other(refused));
-        let (mut stream, _) = tls.accept(stream, Some(from)).await.map_err(refused)?;
+        let (mut stream, _) = tls.accept(stream, from).await.map_err(refused)?;
         let mut first = BytesMut::with_capacity(512);
         let seen = timeout(HELLO_TIMEOUT, stream.read_buf(&mut first)).await.map_err(|_| WireError::Silence)??;
         if seen == 0 {

@@ -10,7 +10,7 @@ use conclave_proto::conclave::peer::v1 as pb;
 
 use super::hello::{self, Belongs, Greeting, Me, Purpose, Refusal, judge};
 use crate::{
-    config::Url,
+    config::Endpoint,
     mutants::{self, Mutant},
     node::{Roster, datadir::KnownPeers, log::LogIo},
     types::{LogIndex, MemberId},
@@ -225,7 +225,7 @@ const MAX_URLS: usize = 8;
 
 /// What can be dialled of what a hello says.
 fn reachable(urls: &[String]) -> Vec<String> {
-    let is_url = |url: &&String| Url::parse(url).is_ok_and(|url| !url.host.is_empty());
+    let is_url = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.check_reachable().is_ok());
     urls.iter().filter(is_url).take(MAX_URLS).cloned().collect()
 }
 

@@ -52,6 +52,7 @@ mod hello;
 
 mod convert;
 mod count;
+mod socket;
 mod stream;
 mod wire;
 
@@ -77,6 +78,7 @@ pub use self::{
     gate::{Admitted, Closed, Gate, Greeted, Greetings, Judged, Unmet},
     hello::{Belongs, Greeting, Me, Purpose, Refusal, judge},
     join::ask,
+    socket::{ListenSocket, connect},
     start::{Inside, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},
 };

@@ -4,7 +4,6 @@ use std::{
     convert::Infallible,
     future::{Future, poll_fn},
     io,
-    net::TcpStream,
     pin::{Pin, pin},
     rc::Rc,
     sync::Arc,
@@ -86,10 +85,14 @@ pub(super) struct Service {
 impl Service {
     /// Where a connection comes from, if that is of interest.
     pub(super) fn origin(&self, wire: &Wire) -> Option<Origin> {
-        let (Wire::Plain(Stream::Network(stream)) | Wire::Tls(Stream::Network(stream), _)) = wire else { return None };
+        let (Wire::Plain(stream) | Wire::Tls(stream, _) | Wire::Either(stream, _)) = wire else { return None };
+        let Stream::Network(stream) = stream else { return None };
         // On a port of HTTP alone the gateway asks the services of another port, which may want to know.
         let wanted = self.api.as_ref().is_none_or(|api| api.wants_origin());
-        wanted.then(|| stream.peer_addr().ok()).flatten().map(Origin)
+        wanted
+            .then(|| stream.peer_addr().ok())
+            .flatten()
+            .map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
     }
 
     pub(super) async fn call(
@@ -125,6 +128,8 @@ pub(super) enum Wire {
     Plain(Stream),
     /// A handshake comes first.
     Tls(Stream, Arc<tls::Server>),
+    /// The first byte decides between the two.
+    Either(Stream, Arc<tls::Server>),
     /// Somebody else took TLS off it, and passes on what is inside.
     Inside(DuplexStream),
 }
@@ -142,12 +147,16 @@ impl Wire {
         F: Fn(Request<Incoming>) -> R + Unpin,
         R: Future<Output = Response<Body>> + 'static,
     {
-        let arrived = |stream: TcpStream| {
-            let stream = tokio::net::TcpStream::from_std(stream)?;
-            stream.set_nodelay(true)?;
-            Ok::<_, io::Error>(stream)
+        let arrived = tokio::net::TcpStream::from_std;
+        let wire = match self {
+            Self::Either(stream, tls) => match tokio::time::timeout(settings.headers, stream.detect_tls()).await?? {
+                (stream, true) => Self::Tls(stream, tls),
+                (stream, false) => Self::Plain(stream),
+            },
+            wire => wire,
         };
-        let (inside, shown): (Box<dyn Duplex>, _) = match self {
+        let (inside, shown): (Box<dyn Duplex>, _) = match wire {
+            Self::Either(..) => unreachable!("the protocol was detected above"),
             Self::Plain(Stream::Network(stream)) => return serve(arrived(stream)?, call, settings, ending).await,
             Self::Plain(Stream::File(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
             Self::Inside(stream) => (Box::new(stream), Some(tls::Shown(None))),

@@ -16,11 +16,11 @@ use tokio::{
 };
 
 use crate::{
-    config::{Config, Url},
+    config::{Config, Endpoint},
     failure::Failure,
     members, mvcc,
     node::{self, Handle},
-    peer::reach,
+    peer::connect,
     tls::Dialer,
     types::{MemberId, Revision},
 };
@@ -170,11 +170,12 @@ async fn ask(
 }
 
 async fn get(tls: &Dialer, url: &str, revision: Revision) -> Result<String, String> {
-    let Url { tls: secure, host, port } = Url::parse(url)?;
+    let endpoint = Endpoint::parse(url)?;
+    let (secure, host) = (endpoint.tls(), endpoint.server_name());
     let request =
-        format!("GET /members/hashkv?revision={revision} HTTP/1.1\r\nhost: {host}:{port}\r\nconnection: close\r\n\r\n");
+        format!("GET /members/hashkv?revision={revision} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let asked = async {
-        let stream = reach(tls.local(), &host, port).await?;
+        let stream = connect(tls.local(), &endpoint).await?;
         if secure {
             exchange(tls.connect(&host, stream).await?, &request).await
         } else {

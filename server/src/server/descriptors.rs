@@ -20,12 +20,14 @@ pub(super) fn places_of_clients(config: &Config) -> Arc<Places> {
     let all = take_all();
     let wanted = config.limits.connections;
     let left = usize::try_from(left(all, config.max_open_files)).unwrap_or(usize::MAX);
-    if left < wanted {
+    if left < wanted && config.limits.connections_given {
         tracing::warn!(
             descriptors = all,
             connections = left,
             "there are too few file descriptors for --max-connections={wanted}: raise the limit (ulimit -n, LimitNOFILE)"
         );
+    } else if left < wanted {
+        tracing::info!(descriptors = all, connections = left, "fitted the connection limit to the open file limit");
     }
     Places::new(wanted.min(left), config.limits.connections_per_address)
 }

@@ -44,18 +44,21 @@ pub(super) fn household(address: IpAddr) -> IpAddr {
 pub(super) struct Listener {
     pub(super) socket: Socket,
     pub(super) tls: Option<Arc<tls::Server>>,
+    /// The address is listed both with and without TLS.
+    pub(super) tls_optional: bool,
 }
 
 impl Listener {
     /// The same socket for somebody else.
     pub(super) fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone() })
+        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone(), tls_optional: self.tls_optional })
     }
 
     /// A connection that came in through it.
     pub(super) fn wire(&self, stream: Stream) -> Wire {
         match &self.tls {
             None => Wire::Plain(stream),
+            Some(tls) if self.tls_optional => Wire::Either(stream, Arc::clone(tls)),
             Some(tls) => Wire::Tls(stream, Arc::clone(tls)),
         }
     }

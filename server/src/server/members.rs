@@ -1,12 +1,12 @@
 //! The other members: from the configuration and the disk to the room `peer`, and the wait of a first start.
 
-use std::{net::TcpListener, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
 use super::Ends;
 use crate::{
-    config::{Config, Discovery, Mode, Url},
+    config::{Config, Discovery, Endpoint, Mode, same_urls},
     discovery,
     failure::Failure,
     members::Member,
@@ -30,7 +30,16 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 /// Asks who the members of a new cluster are, where the flags say whom to ask and there is no member yet. None: somebody asked
 /// for the end first.
 pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Option<Config>, Failure> {
-    let Some(how) = config.discovery.take().filter(|_| !has_member(&config.data_dir)) else { return Ok(Some(config)) };
+    if has_member(&config.data_dir) {
+        return Ok(Some(config));
+    }
+    let Some(how) = config.discovery.take() else {
+        tokio::select! {
+            checked = check_own_urls(&config) => checked?,
+            _ = ends.next() => return Ok(None),
+        }
+        return Ok(Some(config));
+    };
     let found = tokio::select! {
         found = discovery::members(&config, &how) => found?,
         signal = ends.next() => {
@@ -45,9 +54,26 @@ pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Opti
     Ok(Some(config))
 }
 
+/// Checks that this member's entry in `--initial-cluster` resolves to the advertised addresses. A name may appear in DNS only after
+/// the member has started, so failed lookups are repeated for 30 seconds, as in etcd.
+async fn check_own_urls(config: &Config) -> Result<(), String> {
+    let Ok(members) = &config.initial_cluster else { return Ok(()) };
+    let (listed, advertised) = (urls(&members[&config.name]), urls(&config.advertise_peer));
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    loop {
+        match same_urls(&listed, &advertised) {
+            Ok(true) => return Ok(()),
+            Ok(false) => return Err(crate::config::url_mismatch(&config.name, &listed, &advertised)),
+            Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
+            Err(error) => tracing::warn!(error, "failed to resolve URL Host"),
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+    }
+}
+
 pub(super) fn start(
     config: &Config,
-    listeners: Vec<(TcpListener, Option<Arc<tls::Server>>)>,
+    listeners: Vec<(peer::ListenSocket, Option<Arc<tls::Server>>)>,
     tls: Arc<Dialer>,
     prepared: &Prepared,
 ) -> Result<Peers, Failure> {
@@ -148,7 +174,7 @@ pub(super) async fn join(
     if opening.claim().is_none() {
         return Ok(Some(opening));
     }
-    let (own, ask) = (urls(&config.advertise_peer), whom_to_ask(config)?);
+    let (mut own, ask) = (urls(&config.advertise_peer), whom_to_ask(config)?);
     let mut said = String::new();
     for attempt in 0_usize.. {
         let Some(claim) = opening.claim() else { break };
@@ -184,6 +210,13 @@ pub(super) async fn join(
             }
             Ok((_, JoinAnswer::Taken(member))) => return Err(Failure::taken(member)),
             Ok((_, JoinAnswer::Unknown(members))) => {
+                // The cluster may know this member's address under another spelling.
+                if let Some((_, urls)) = members.iter().find(|(_, urls)| same_urls(urls, &own) == Ok(true))
+                    && *urls != own
+                {
+                    own.clone_from(urls);
+                    continue;
+                }
                 let all: Vec<_> = members.iter().flat_map(|(_, urls)| urls.clone()).collect();
                 return Err(Failure::unexpected(&own.join(","), &all.join(",")));
             }
@@ -199,8 +232,8 @@ pub(super) async fn join(
     Ok(Some(opening))
 }
 
-fn urls(urls: &[Url]) -> Vec<String> {
-    let mut urls: Vec<_> = urls.iter().map(Url::to_string).collect();
+fn urls(urls: &[Endpoint]) -> Vec<String> {
+    let mut urls: Vec<_> = urls.iter().map(Endpoint::to_string).collect();
     urls.sort_unstable();
     urls
 }
@@ -235,7 +268,9 @@ fn as_the_start_line_says(config: &Config, members: &[(MemberId, Vec<String>)]) 
         .collect();
     named.sort_unstable();
     there.sort_unstable();
-    if named == there {
+    let is_named =
+        |urls: &Vec<String>| named.contains(urls) || named.iter().any(|one| same_urls(one, urls) == Ok(true));
+    if named.len() == there.len() && there.iter().all(is_named) {
         return Ok(());
     }
     let list = |all: &[Vec<String>]| all.iter().map(|urls| urls.join("+")).collect::<Vec<_>>().join(", ");

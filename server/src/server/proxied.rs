@@ -181,7 +181,9 @@ async fn refuse_itself(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(
         let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
         let mut addresses =
             addresses.map_err(|error| format!("failed to resolve endpoint host {}: {error}", url.host))?;
-        if addresses.any(|address| address == own) {
+        // A wildcard listener is bound to `[::]` even if it was given as `0.0.0.0`.
+        let is_own = |ip: std::net::IpAddr| ip == own.ip() || (ip.is_unspecified() && own.ip().is_unspecified());
+        if url.port == own.port() && addresses.any(|address| is_own(address.ip())) {
             return Err(format!("endpoint {url} should not resolve to the listen address ({own})"));
         }
     }
@@ -201,11 +203,11 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         }
     }
     let socket = Socket::Network(listen(&flags.listen_addr)?);
-    let mut listeners = vec![Listener { socket, tls: for_clients(flags)? }];
+    let mut listeners = vec![Listener { socket, tls: for_clients(flags)?, tls_optional: false }];
     if !flags.metrics_addr.is_empty() {
         let endpoint = Endpoint::parse(&flags.metrics_addr)?;
         let tls = listeners[0].tls.clone().filter(|_| endpoint.tls());
-        listeners.push(Listener { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls });
+        listeners.push(Listener { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
     }
     let places = descriptors::places_of_pairs();
     runtime.block_on(LocalSet::new().run_until(async {

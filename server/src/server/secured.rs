@@ -30,7 +30,7 @@ impl Secured {
             wanted.then(|| Server::new(door, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
         let mut for_clients = config.listen_client.iter().chain(&config.listen_client_http);
-        let for_members = config.listen_peer.iter().any(|url| url.tls);
+        let for_members = config.listen_peer.iter().any(Endpoint::tls);
         Ok(Self {
             client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
             peer: server(for_members, "peer", peer, !peer.skip_client_san_verification)?,
@@ -45,7 +45,7 @@ pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
     let folder = config.data_dir.join(CERTIFICATES);
     let for_clients = config.listen_client.iter().chain(&config.listen_client_http).chain(&config.listen_metrics);
     let client = for_clients.map(Endpoint::server_name).collect();
-    let peer = config.listen_peer.iter().map(|url| url.host.clone()).collect();
+    let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
     let TlsConfig { client: for_clients, peer: for_peers } = &mut config.tls;
     for (flags, folder, hosts) in [(for_clients, folder.join("client"), client), (for_peers, folder.join("peer"), peer)]
     {

@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc};
 use super::{connection::Service, logging, thread_failed, worker::MakeService};
 use crate::{
     api::{Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Room, Rooms, Shares, Signals, seats},
-    config::{self, AuditConfig, Config, Endpoint, RaftLogConfig, Url},
+    config::{self, AuditConfig, Config, Endpoint, RaftLogConfig},
     engine::EngineOptions,
     gateway::{Gateway, Routes},
     http::{Access, Checks, Face, Http, MethodLabels, Shared},
@@ -19,7 +19,7 @@ use crate::{
 
 /// What the node is told of the configuration.
 pub(super) fn node_config(config: &Config) -> NodeConfig {
-    let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+    let texts = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
     let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
     NodeConfig {
         data_dir: config.data_dir.clone(),

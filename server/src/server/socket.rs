@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
     os::unix::{
         fs::FileTypeExt,
         net::{UnixListener, UnixStream},
@@ -12,9 +12,14 @@ use std::{
     time::Duration,
 };
 
+use rustix::net::{RecvFlags, recv};
 use socket2::{Domain, Protocol, Socket as Raw, TcpKeepalive, Type};
+use tokio::io::Interest;
 
-use crate::config::{Endpoint, Url};
+use crate::{
+    config::{Endpoint, Url},
+    peer::ListenSocket,
+};
 
 /// Connections that wait to be accepted (Go's: `net.core.somaxconn`, 4096 on Linux, which also caps this).
 pub(super) const BACKLOG: i32 = 4096;
@@ -51,11 +56,76 @@ pub(super) enum Stream {
     File(UnixStream),
 }
 
+impl Stream {
+    /// Waits for the first byte, without consuming it, and reports whether it starts a TLS handshake.
+    pub(super) async fn detect_tls(self) -> io::Result<(Self, bool)> {
+        const HANDSHAKE_RECORD: u8 = 0x16;
+        let mut first = [0];
+        let stream = match self {
+            Self::Network(stream) => {
+                let stream = tokio::net::TcpStream::from_std(stream)?;
+                stream.peek(&mut first).await?;
+                Self::Network(stream.into_std()?)
+            }
+            Self::File(stream) => {
+                let stream = tokio::net::UnixStream::from_std(stream)?;
+                stream.async_io(Interest::READABLE, || Ok(recv(&stream, &mut first[..], RecvFlags::PEEK)?)).await?;
+                Self::File(stream.into_std()?)
+            }
+        };
+        Ok((stream, first == [HANDSHAKE_RECORD]))
+    }
+}
+
+/// The URL schemes with which an address is listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Schemes {
+    Plain,
+    Tls,
+    Both,
+}
+
+/// Binds each address of `--{flag}` once.
+pub(super) fn bind_all(endpoints: &[Endpoint], flag: &str, reuse_port: bool) -> Result<Vec<(Socket, Schemes)>, String> {
+    let mut sockets = Vec::new();
+    for endpoint in binding_order(endpoints) {
+        let schemes = match (endpoint.tls(), endpoints.contains(&endpoint.with_other_scheme())) {
+            (false, false) => Schemes::Plain,
+            (true, false) => Schemes::Tls,
+            (true, true) => Schemes::Both,
+            (false, true) => continue,
+        };
+        sockets.push((bind(endpoint, flag, reuse_port)?, schemes));
+    }
+    Ok(sockets)
+}
+
+/// Binds `--listen-peer-urls`, and reports for each socket whether it uses TLS.
+pub(super) fn bind_peers(endpoints: &[Endpoint], reuse_port: bool) -> Result<Vec<(ListenSocket, bool)>, String> {
+    const FLAG: &str = "listen-peer-urls";
+    let bind = |endpoint: &Endpoint| match endpoint {
+        Endpoint::Network(url) => bind_network(url, FLAG, reuse_port).map(ListenSocket::Tcp),
+        Endpoint::Socket { path, .. } => bind_file(path)
+            .map(ListenSocket::Unix)
+            .map_err(|error| format!("cannot listen on {endpoint} (--{FLAG}): {error}")),
+    };
+    binding_order(endpoints).into_iter().map(|endpoint| Ok((bind(endpoint)?, endpoint.tls()))).collect()
+}
+
+/// `0.0.0.0` goes last, so that it stays IPv4-only if an IPv6 address is listed with the same port.
+fn binding_order(endpoints: &[Endpoint]) -> Vec<&Endpoint> {
+    let mut ordered: Vec<_> = endpoints.iter().collect();
+    ordered.sort_by_key(|endpoint| matches!(endpoint, Endpoint::Network(url) if url.host == "0.0.0.0"));
+    ordered
+}
+
 /// Binds one of `--{flag}`'s URLs. The error says which, and what the system said.
 pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<Socket, String> {
     let bound = match endpoint {
         Endpoint::Network(url) => return bind_network(url, flag, reuse_port).map(Socket::Network),
-        Endpoint::Socket { path, .. } => bind_file(path),
+        Endpoint::Socket { path, .. } => {
+            bind_file(path).map(|socket| Socket::File(socket, Arc::new(File(path.clone()))))
+        }
     };
     bound.map_err(|error| format!("cannot listen on {endpoint} (--{flag}): {error}"))
 }
@@ -63,7 +133,7 @@ pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<
 /// As [`bind`], where only the network will do.
 pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<TcpListener, String> {
     let address = resolve(url).map_err(|error| format!("cannot resolve {url} (--{flag}): {error}"))?;
-    let listen = || -> io::Result<TcpListener> {
+    let listen = |address: SocketAddr| -> io::Result<TcpListener> {
         let socket = Raw::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         // A member that restarts must not wait for its old connections to be forgotten; Go sets it too.
         socket.set_reuse_address(true)?;
@@ -81,10 +151,22 @@ pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<Tc
         socket.listen(BACKLOG)?;
         Ok(socket.into())
     };
-    listen().map_err(|error| format!("cannot listen on {url} (--{flag}): {error}"))
+    // As in Go, a wildcard address is dual-stack wherever IPv6 is available.
+    let listener = if address.ip().is_unspecified() {
+        listen((Ipv6Addr::UNSPECIFIED, url.port).into()).or_else(|error| match error.kind() {
+            io::ErrorKind::AddrInUse if address.is_ipv6() => Err(error),
+            _ => listen((Ipv4Addr::UNSPECIFIED, url.port).into()),
+        })
+    } else {
+        listen(address)
+    };
+    listener.map_err(|error| format!("cannot listen on {url} (--{flag}): {error}"))
 }
 
 fn resolve(url: &Url) -> io::Result<SocketAddr> {
+    if url.host.is_empty() {
+        return Ok((Ipv4Addr::UNSPECIFIED, url.port).into());
+    }
     if let Ok(address) = url.host.parse::<IpAddr>() {
         return Ok((address, url.port).into());
     }
@@ -96,7 +178,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
 
 /// The file of a member that was killed is in the way of its next start, and goes. Unlike etcd, which removes whatever
 /// stands there, this leaves other files alone, and a socket on which somebody listens.
-fn bind_file(path: &Path) -> io::Result<Socket> {
+fn bind_file(path: &Path) -> io::Result<UnixListener> {
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is another file, which is no socket"));
@@ -107,9 +189,8 @@ fn bind_file(path: &Path) -> io::Result<Socket> {
         Err(error) => return Err(error),
     }
     let listener = UnixListener::bind(path)?;
-    let file = Arc::new(File(path.to_owned()));
     listener.set_nonblocking(true)?;
-    Ok(Socket::File(listener, file))
+    Ok(listener)
 }
 
 impl Socket {
@@ -135,7 +216,7 @@ impl Socket {
             Self::Network(listener) => {
                 let (stream, from) = listener.accept()?;
                 stream.set_nonblocking(true)?;
-                Ok((Stream::Network(stream), Some(from.ip())))
+                Ok((Stream::Network(stream), Some(from.ip().to_canonical())))
             }
             Self::File(listener, _) => {
                 let (stream, _) = listener.accept()?;
@@ -152,7 +233,7 @@ impl Accepting {
         match self {
             Self::Network(listener) => {
                 let (stream, from) = listener.accept().await?;
-                Ok((Stream::Network(stream.into_std()?), Some(from.ip())))
+                Ok((Stream::Network(stream.into_std()?), Some(from.ip().to_canonical())))
             }
             Self::File(listener) => Ok((Stream::File(listener.accept().await?.0.into_std()?), None)),
         }
@@ -164,6 +245,15 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use super::*;
+
+    #[test]
+    fn the_ipv4_wildcard_is_dual_stack_where_ipv6_exists() {
+        let listener = bind_network(&Url::parse("http://0.0.0.0:0").unwrap(), "x", false).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
+        let has_ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+        assert_eq!(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).is_ok(), has_ipv6);
+    }
 
     #[test]
     fn files_of_sockets() {

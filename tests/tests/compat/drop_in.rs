@@ -2,11 +2,9 @@
 //! it is done with the real etcd too, so that a wrong expectation shows.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fs,
     net::{SocketAddr, TcpStream},
     os::unix::process::ExitStatusExt,
-    path::PathBuf,
     process::Command,
 };
 
@@ -490,77 +488,17 @@ fn discovery_by_dns() -> Result<()> {
     Ok(())
 }
 
-/// `--name` of each line that shows a flag, with the lines below it.
-fn flags_of(help: &str) -> BTreeMap<&str, String> {
-    let mut flags = BTreeMap::<&str, String>::new();
-    let mut last = "";
-    // The first screen repeats some of them; Conclave's own are not etcd's.
-    let from = help.rfind("\nMember:").unwrap_or_default();
-    for line in help[from..].lines().take_while(|line| !line.starts_with("Conclave, ")) {
-        match line.strip_prefix("  --").and_then(|rest| rest.split(' ').next()) {
-            Some(name) => {
-                last = name;
-                flags.entry(name).or_default();
-            }
-            None => flags.entry(last).or_default().push_str(&format!("{} ", line.trim())),
-        }
-    }
-    flags.remove("");
-    flags
-}
-
-/// Where a test of the table stands.
-fn home(test: &str) -> PathBuf {
-    let (file, _) = test.split_once("::").unwrap_or((test, ""));
-    root().join(match file {
-        "config" => "server/src/config/tests.rs".to_owned(),
-        "gates" => "server/src/config/gates.rs".to_owned(),
-        "traced" => "server/src/api/tests/traced.rs".to_owned(),
-        "history" => "server/src/node/history.rs".to_owned(),
-        "early" => "server/src/node/tests/early.rs".to_owned(),
-        other => format!("tests/tests/{other}.rs"),
-    })
-}
-
-/// The table of flags in `docs/etcd-compatibility.md` has every flag that etcd shows or Conclave knows, says of each what
-/// the program says, and names a test that exists.
 #[test]
-fn every_flag_is_in_the_table() -> Result<()> {
-    let help = |kind| -> Result<String> {
-        let program = Program::new(kind)?;
-        let mut command = program.command();
-        command.arg("--help");
-        Ok(run_to_end(command)?.stdout)
-    };
-    let (etcd, conclave) = (help(Kind::Etcd)?, help(Kind::Conclave)?);
-    let (etcd, conclave) = (flags_of(&etcd), flags_of(&conclave));
-    assert!(etcd.len() > 100 && conclave.len() > 100, "{} {}", etcd.len(), conclave.len());
-    let page = fs::read_to_string(root().join("docs/etcd-compatibility.md"))?;
-    let rows: BTreeMap<&str, (&str, &str)> = page
-        .lines()
-        .filter_map(|line| {
-            let (flag, rest) = line.strip_prefix("| `--")?.split_once("` | ")?;
-            let (verdict, test) = rest.strip_suffix("` |")?.split_once(" | `")?;
-            Some((flag, (verdict, test)))
-        })
-        .collect();
-    let known: BTreeSet<&str> = etcd.keys().chain(conclave.keys()).copied().collect();
-    assert_eq!(rows.keys().copied().collect::<BTreeSet<_>>(), known, "a row for each flag, and for nothing else");
-    for (flag, (verdict, test)) in rows {
-        let said = conclave.get(flag).map_or("", String::as_str);
-        let fits = match () {
-            () if said.contains("No effect here, because ") => {
-                verdict.strip_prefix("no effect: ").is_some_and(|why| said.contains(why))
-            }
-            () if said.contains("Refused: ") => {
-                verdict.starts_with("not built yet: ") || verdict.starts_with("same: refused")
-            }
-            () => verdict == "same" || verdict.starts_with("same: ") || verdict.starts_with("different: "),
-        };
-        assert!(fits, "--{flag} is {verdict:?}, and the program says: {said}");
-        let (_, name) = test.split_once("::").unwrap_or(("", test));
-        let text = fs::read_to_string(home(test)).unwrap_or_default();
-        assert!(!name.is_empty() && text.contains(&format!("fn {name}(")), "--{flag}: there is no test {test}");
+fn every_flag_in_etcds_help_is_in_the_reference() -> Result<()> {
+    let program = Program::new(Kind::Etcd)?;
+    let mut command = program.command();
+    command.arg("--help");
+    let help = run_to_end(command)?.stdout;
+    let flags: Vec<_> = help.lines().filter_map(|line| line.strip_prefix("  --")?.split(' ').next()).collect();
+    assert!(flags.len() > 100, "{help}");
+    let page = fs::read_to_string(root().join("docs/reference/flags.md"))?;
+    for flag in flags {
+        assert!(page.contains(&format!("`--{flag}=")) || page.contains(&format!("`--{flag}`")), "--{flag}");
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ mod drop_in;
 mod errors;
 mod etcdctl;
 mod gateway;
+mod listeners;
 mod maintenance;
 mod metrics;
 mod third_party_clients;

@@ -4,7 +4,6 @@ use std::{
     fs,
     io::{Read, Write},
     os::unix::net::UnixStream,
-    process::Command,
 };
 
 use anyhow::{Result, ensure};
@@ -12,7 +11,7 @@ use conclave_tests::{
     client::PATIENCE,
     etcdctl::Bare,
     pki::{Authority, Wish},
-    process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
+    process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
 /// Both servers by both command lines, with TLS and without. The name in the certificate is that of the file.
@@ -73,19 +72,6 @@ fn metrics_and_http_through_a_file() -> Result<()> {
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         ensure!(answer.starts_with("HTTP/1.1 200") && answer.contains(expected), "{answer}");
-    }
-    Ok(())
-}
-
-#[test]
-fn members_are_reached_over_the_network() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    for flag in ["listen-peer-urls", "initial-advertise-peer-urls"] {
-        let mut command = Command::new(Kind::Conclave.program()?);
-        command.arg(format!("--data-dir={}", folder.path().join("data").display()));
-        command.arg(format!("--{flag}=unix://{}", folder.path().join("peer").display()));
-        let ended = run_to_end(command)?;
-        ensure!(!ended.status.success() && ended.stderr.contains("over the network, by http or https"), "{ended:?}");
     }
     Ok(())
 }

@@ -66,8 +66,13 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     };
     let listener = listener.try_clone().unwrap();
     listener.set_nonblocking(true).unwrap();
-    let peers =
-        Peers::start(config, vec![(listener, None)], prepared.transport(), prepared.known_peers().unwrap()).unwrap();
+    let peers = Peers::start(
+        config,
+        vec![(crate::peer::ListenSocket::Tcp(listener), None)],
+        prepared.transport(),
+        prepared.known_peers().unwrap(),
+    )
+    .unwrap();
     if prepared.must_greet() {
         let mut greeted = peers.greeted();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

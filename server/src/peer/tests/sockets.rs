@@ -64,7 +64,13 @@ impl Room {
         listener.set_nonblocking(true).unwrap();
         let config =
             PeersConfig { me: me(member), members: others, named: BTreeMap::new(), timing, tls: Default::default() };
-        let peers = Peers::start(config, vec![(listener, None)], transport.clone(), known(folder.path())).unwrap();
+        let peers = Peers::start(
+            config,
+            vec![(crate::peer::ListenSocket::Tcp(listener), None)],
+            transport.clone(),
+            known(folder.path()),
+        )
+        .unwrap();
         Self { transport, peers, address, seen: Vec::new(), _folder: folder }
     }
 
