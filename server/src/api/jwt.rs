@@ -5,7 +5,6 @@
 //! key taken for a secret is a way in. Nothing is remembered of a token; a member with the keys knows it, whatever member
 //! signed it. The keys stand in [`keys`].
 
-mod der;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 mod keys;

@@ -77,6 +77,12 @@ pub(super) enum DialError {
 }
 
 impl DialError {
+    /// The peer rejected this member's certificate.
+    fn is_certificate_alert(&self) -> bool {
+        let (Self::Connect { source, .. } | Self::HungUp(WireError::Io(source))) = self else { return false };
+        crate::tls::is_certificate_alert(source)
+    }
+
     /// The host is there and says that no process has the port; or what is between hung up without a word, as proxies do
     /// behind which nobody is.
     fn nobody_listens(&self) -> bool {
@@ -104,7 +110,11 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
             shell.transport.missed(target.member);
         }
         // Said once until something else goes wrong: a member may be away for days.
-        let text = error.to_string();
+        let mut text = error.to_string();
+        if error.is_certificate_alert() {
+            // Go's wording, which runbooks search for.
+            text = format!("remote error: tls: bad certificate ({text})");
+        }
         if text != said {
             let member = format_args!("{:x}", target.member.0);
             tracing::warn!(target: "conclave", %member, ?lane, error = text, "no connection to a member");

@@ -56,6 +56,20 @@ pub fn client_config(flags: &TlsFlags, trusting: &Trusting, shown: Option<&Pair>
     })
 }
 
+/// Whether a connection failed because the other end rejected this one's certificate.
+#[must_use]
+pub fn is_certificate_alert(error: &io::Error) -> bool {
+    use rustls::AlertDescription::{
+        BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate,
+    };
+    matches!(
+        error.get_ref().and_then(|inner| inner.downcast_ref()),
+        Some(rustls::Error::AlertReceived(
+            BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA | UnsupportedCertificate
+        ))
+    )
+}
+
 /// Connects to other members. Without flags it trusts whom the system trusts, and shows nothing.
 #[derive(Default)]
 pub struct Dialer {

@@ -7,6 +7,7 @@ use x509_parser::{
     certificate::X509Certificate,
     extensions::{GeneralName, ParsedExtension},
     prelude::FromDer,
+    public_key::PublicKey,
 };
 
 /// Who a client is, as an authority of the operator's vouches for it.
@@ -43,11 +44,10 @@ pub(super) struct Facts {
     /// The same for people.
     valid_text: (String, String),
     pub(super) is_authority: bool,
-    pub(super) is_self_signed: bool,
+    pub(super) has_weak_key: bool,
     pub(super) for_servers: bool,
     pub(super) for_clients: bool,
     pub(super) subject: String,
-    pub(super) issuer: String,
 }
 
 impl Facts {
@@ -82,13 +82,17 @@ impl Facts {
             valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
             valid_text: (validity.not_before.to_string(), validity.not_after.to_string()),
             // Version 1 has no extension that would say so, and old authorities are of version 1.
-            is_authority: read.is_ca() || read.version().0 == 0,
-            is_self_signed: read.subject().as_raw() == read.issuer().as_raw(),
+            is_authority: (read.is_ca() || read.version().0 == 0)
+                && read.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
+            has_weak_key: matches!(read.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
             for_servers,
             for_clients,
             subject: read.subject().to_string(),
-            issuer: read.issuer().to_string(),
         })
+    }
+
+    pub(super) fn warn_of_weak_key(&self) {
+        tracing::warn!(target: "conclave", subject = self.subject, "certificate has an RSA key below 2048 bits; replace it");
     }
 
     /// Seconds since 1970.

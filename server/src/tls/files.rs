@@ -11,10 +11,10 @@ use rustls::{
     InconsistentKeys,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
-    sign::CertifiedKey,
+    sign::{CertifiedKey, SigningKey},
 };
 
-use super::{facts::Facts, loaded::Certificate};
+use super::{der, ecdsa, facts::Facts, leaf::Leaf, loaded::Certificate};
 
 /// The largest file that is read: a list of revoked certificates may have a hundred thousand entries of 40 bytes.
 const MAX_BYTES: u64 = 16 << 20;
@@ -51,10 +51,26 @@ impl File {
         if read as u64 > MAX_BYTES { Err(self.fail("it is larger than 16 MiB")) } else { Ok(bytes) }
     }
 
+    /// The content without byte order marks, indentation and trailing white space.
+    pub(super) fn pem_text(&self) -> Result<String, String> {
+        let text = String::from_utf8_lossy(&self.read()?).replace('\u{feff}', "");
+        Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect())
+    }
+
+    /// Loads the first private key. As in Go, its content decides the format, not its PEM label.
+    fn private_key(&self, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, String> {
+        let (_, bytes) = der::pem(&self.pem_text()?, "PRIVATE KEY")
+            .filter(|(label, _)| !label.starts_with("ENCRYPTED"))
+            .ok_or_else(|| self.fail("it holds no private key in PEM form, or an encrypted one"))?;
+        let key = PrivateKeyDer::try_from(bytes.clone()).ok();
+        key.and_then(|key| provider.key_provider.load_private_key(key).ok())
+            .or_else(|| Some(Arc::new(ecdsa::PrivateKey::from_der(&bytes)?)))
+            .ok_or_else(|| self.fail("unsupported key; use RSA of 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519"))
+    }
+
     /// The certificates in it, at least one.
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let bytes = self.read()?;
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
         let found = found.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
         if found.is_empty() { Err(self.fail("it holds no certificate in PEM form")) } else { Ok(found) }
     }
@@ -76,17 +92,15 @@ impl File {
         shown.iter().map(read).collect()
     }
 
-    /// Certificates of authorities. One that no authority is may stand among them: then it is trusted itself. A file of
-    /// which no certificate can vouch for anything was mistaken for another one.
+    /// The trusted certificates. One that is not a CA is trusted only for itself.
     pub(super) fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found = self.certificates()?;
         let facts = found.iter().map(Facts::read).collect::<Result<Vec<_>, _>>().map_err(|why| self.fail(why))?;
-        if !facts.iter().any(|one| one.is_authority || one.is_self_signed) {
-            let (subject, issuer) = (&facts[0].subject, &facts[0].issuer);
-            return Err(self.fail(format!(
-                "the certificate of {subject} is not an authority's (CA); name the file of {issuer}, which signed it"
-            )));
+        if !facts.iter().any(|one| one.is_authority) {
+            let file = self.path.display();
+            tracing::warn!(target: "conclave", %file, "trusted file has no CA; only the certificates in it are accepted");
         }
+        facts.iter().filter(|one| one.has_weak_key).for_each(Facts::warn_of_weak_key);
         let now = UnixTime::now();
         match facts[0].check_time(now) {
             Err(why) if facts.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(why)),
@@ -101,20 +115,17 @@ impl Pair {
         let certificates = self.certificate.certificates()?;
         let facts = Facts::read(&certificates[0]).map_err(|why| self.certificate.fail(why))?;
         facts.check_time(UnixTime::now()).map_err(|why| self.certificate.fail(why))?;
-        let key = PrivateKeyDer::from_pem_slice(&self.key.read()?).map_err(|error| {
-            self.key.fail(format!("it holds no private key in PEM form, or an encrypted one: {error}"))
-        })?;
-        let pair = CertifiedKey::from_der(certificates, key, provider).map_err(|error| match error {
+        let key = self.key.private_key(provider)?;
+        let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
+        CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => self.key.fail(format!(
                 "it is not the key of {} {}",
                 self.certificate.flag,
                 self.certificate.path.display()
             )),
-            error => {
-                self.key.fail(format!("{error} (keys can be RSA from 2048 bits, ECDSA P-256 or P-384, or Ed25519)"))
-            }
+            error => self.certificate.fail(error),
         })?;
-        Ok(Arc::new(pair))
+        Ok(Arc::new(CertifiedKey::new(certificates, key)))
     }
 
     pub(super) fn paths(&self) -> [PathBuf; 2] {

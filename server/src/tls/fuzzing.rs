@@ -22,7 +22,7 @@ pub(crate) fn certificates(input: &[u8]) {
     let chain = file.certificates().unwrap_or_else(|_| vec![CertificateDer::from(rest)]);
     let readable = chain.iter().all(|one| Facts::read(one).is_ok());
     assert_eq!(file.described(true).is_ok(), readable && file.certificates().is_ok());
-    let _ = (file.authorities(), file.common_name());
+    let _ = (super::leaf::Leaf::new(rest), super::der::integer_pair(rest), file.authorities(), file.common_name());
     if let Ok(revoked) = Revoked::load(&file) {
         let _ = revoked.check(&chain);
     }

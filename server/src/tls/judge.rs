@@ -1,6 +1,9 @@
 //! What is asked of a certificate beside who vouches for it.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{Arc, Once},
+};
 
 use rustls::pki_types::{CertificateDer, DnsName, ServerName};
 use webpki::EndEntityCert;
@@ -8,6 +11,7 @@ use webpki::EndEntityCert;
 use super::{
     facts::{Caller, Facts},
     files::File,
+    leaf::Leaf,
     live::Live,
     revoked::Revoked,
 };
@@ -18,6 +22,7 @@ pub(super) struct Judge {
     allowed: Allowed,
     revoked: Option<Live<Revoked>>,
     is_user: bool,
+    weak_key_warning: Once,
 }
 
 impl Judge {
@@ -33,13 +38,22 @@ impl Judge {
                 Some(Live::new(vec![path.clone()], move || Revoked::load(&file))?)
             }
         };
-        Ok(Self { allowed: flags.allowed.clone(), revoked, is_user: flags.client_cert_auth })
+        Ok(Self {
+            allowed: flags.allowed.clone(),
+            revoked,
+            is_user: flags.client_cert_auth,
+            weak_key_warning: Once::new(),
+        })
     }
 
     /// Whose chain it is, if it may come in.
     pub(super) fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
         let first = chain.first().ok_or("an empty chain of certificates")?;
-        let caller = Caller { is_user: self.is_user, ..Facts::read(first)?.caller };
+        let facts = Facts::read(first)?;
+        if facts.has_weak_key {
+            self.weak_key_warning.call_once(|| facts.warn_of_weak_key());
+        }
+        let caller = Caller { is_user: self.is_user, ..facts.caller };
         let allowed = match &self.allowed {
             Allowed::Anybody => true,
             Allowed::CommonNames(names) => names.contains(&caller.common_name),
@@ -62,8 +76,8 @@ impl Judge {
 
 /// Whether a certificate is for a host, wildcards included.
 fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    let Ok(name) = ServerName::try_from(host) else { return false };
-    EndEntityCert::try_from(certificate).is_ok_and(|end| end.verify_is_valid_for_subject_name(&name).is_ok())
+    let (Ok(name), Ok(leaf)) = (ServerName::try_from(host), Leaf::new(certificate)) else { return false };
+    EndEntityCert::try_from(&leaf.der).is_ok_and(|end| end.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 /// A certificate that names hosts is taken from those hosts only: whoever stole it has to use it there. Names are looked

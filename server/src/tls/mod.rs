@@ -25,8 +25,12 @@
 //!
 //! References: etcd `client/pkg/transport/{listener,listener_tls}.go` for what its operators rely on; RFC 5280.
 
+mod algorithms;
+pub(crate) mod der;
+mod ecdsa;
 mod facts;
 mod files;
+mod leaf;
 mod live;
 mod suites;
 
@@ -42,7 +46,7 @@ mod self_signed;
 mod server;
 
 pub use self::{
-    dial::{Dialer, Trusting, client_config},
+    dial::{Dialer, Trusting, client_config, is_certificate_alert},
     facts::{Caller, Shown},
     files::{File, Pair},
     loaded::{Certificate, Certificates, Loaded},

@@ -17,7 +17,8 @@ pub(super) struct Revoked(BTreeSet<Vec<u8>>);
 impl Revoked {
     pub(super) fn load(file: &File) -> Result<Self, String> {
         let bytes = file.read()?;
-        let in_pem: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
+        let in_pem: Result<Vec<_>, _> =
+            CertificateRevocationListDer::pem_slice_iter(file.pem_text()?.as_bytes()).collect();
         let lists = match in_pem {
             Ok(lists) if !lists.is_empty() => lists,
             // etcd takes the plain form only.
@@ -26,7 +27,7 @@ impl Revoked {
         let mut revoked = BTreeSet::new();
         for list in &lists {
             let (_, read) = CertificateRevocationList::from_der(list)
-                .map_err(|error| file.fail(format!("it is no list of revoked certificates (CRL): {error}")))?;
+                .map_err(|error| file.fail(format!("not a certificate revocation list: {error}")))?;
             revoked.extend(read.iter_revoked_certificates().map(|one| trimmed(one.raw_serial())));
         }
         Ok(Self(revoked))

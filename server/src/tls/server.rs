@@ -34,7 +34,7 @@ pub struct Server {
     /// Whose connections they are, for the log.
     door: &'static str,
     config: Live<Made<ServerConfig>>,
-    judge: Judge,
+    judge: Arc<Judge>,
     /// Certificates that name hosts are taken from those hosts only.
     hosts_count: bool,
     /// How long a handshake may take, names that have to be looked up included.
@@ -72,7 +72,8 @@ impl Server {
             .then(|| File::new(&format!("--{prefix}trusted-ca-file"), &flags.trusted_ca_file));
         let mut files = pair.paths().to_vec();
         files.extend(authorities.as_ref().map(|file| file.path.clone()));
-        let asks = flags.asks();
+        let (asks, judge) = (flags.asks(), Arc::new(Judge::new(flags)?));
+        let rules = Arc::clone(&judge);
         let (versions, provider) = (suites::versions(flags), suites::provider(flags)?);
         let config = Live::new(files, move || {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -80,7 +81,7 @@ impl Server {
                 .map_err(|error| format!("TLS: {error}"))?;
             let builder = if asks {
                 let trust = Trust::load(authorities.as_ref(), Arc::clone(&provider))?;
-                let clients: Arc<dyn ClientCertVerifier> = Arc::new(Clients(trust));
+                let clients: Arc<dyn ClientCertVerifier> = Arc::new(Clients(trust, Arc::clone(&rules)));
                 builder.with_client_cert_verifier(clients)
             } else {
                 builder.with_no_client_auth()
@@ -94,7 +95,7 @@ impl Server {
             }
             Ok(Made { config: Arc::new(config), certificates })
         })?;
-        Ok(Self { door, config, judge: Judge::new(flags)?, hosts_count, patience, said: Said::default() })
+        Ok(Self { door, config, judge, hosts_count, patience, said: Said::default() })
     }
 
     pub(super) fn loaded(&self) -> Vec<Loaded> {
@@ -203,6 +204,6 @@ impl Said {
             return;
         }
         let unsaid = self.unsaid.swap(0, Relaxed);
-        tracing::warn!(target: "conclave", %from, error = %why, unsaid, "rejected connection on {door} endpoint");
+        tracing::warn!(target: "conclave", %from, error = %why, suppressed = unsaid, "rejected connection on {door} endpoint");
     }
 }

@@ -54,7 +54,8 @@ pub(super) fn versions(flags: &TlsFlags) -> Vec<&'static SupportedProtocolVersio
 
 /// The cryptography with the suites that the operator wants.
 pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> {
-    let mut provider = ring::default_provider();
+    let mut provider =
+        CryptoProvider { signature_verification_algorithms: super::algorithms::SUPPORTED, ..ring::default_provider() };
     if flags.cipher_suites.is_empty() {
         return Ok(Arc::new(provider));
     }
@@ -73,7 +74,7 @@ pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> 
         .sort_by_key(|suite| wanted.iter().position(|one| *one == suite.suite()).map_or(0, |at| at + 1));
     if flags.versions == TlsVersions::Only12 && wanted.is_empty() {
         let known: Vec<_> = SUITES.iter().map(|(name, _)| *name).collect();
-        return Err(format!("--cipher-suites names none that is safe; there are {}", known.join(", ")));
+        return Err(format!("--cipher-suites has no supported suite; choose from {}", known.join(", ")));
     }
     Ok(Arc::new(provider))
 }
@@ -98,7 +99,7 @@ mod tests {
         assert_eq!(with(&both, TlsVersions::Both).unwrap(), expected, "in this order");
         assert_eq!(with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Both).unwrap(), []);
         assert!(
-            with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Only12).unwrap_err().contains("none that is safe")
+            with(&["TLS_RSA_WITH_AES_128_CBC_SHA"], TlsVersions::Only12).unwrap_err().contains("no supported suite")
         );
         assert_eq!(with(&["x"], TlsVersions::Both).unwrap_err(), "unexpected TLS cipher suite \"x\"");
     }

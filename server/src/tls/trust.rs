@@ -13,9 +13,14 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
-use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, anchor_from_trusted_cert};
 
-use super::{facts::Facts, files::File};
+use super::{
+    facts::Facts,
+    files::File,
+    judge::Judge,
+    leaf::{Leaf, OverOriginal},
+};
 
 /// Authorities.
 #[derive(Debug)]
@@ -31,6 +36,21 @@ pub(super) struct Trust {
 pub(super) enum Shown {
     ByServer,
     ByClient,
+}
+
+impl ExtendedKeyUsageValidator for Shown {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
+        let required = if *self == Self::ByServer { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
+        match required.validate(usages) {
+            Err(webpki::Error::RequiredEkuNotFoundContext(found))
+                if found.present.iter().any(|id| *id == ANY_USAGE) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
 }
 
 impl Trust {
@@ -68,12 +88,15 @@ impl Trust {
             let fits = if shown == Shown::ByServer { facts.for_servers } else { facts.for_clients };
             return if fits { Ok(()) } else { Err(CertificateError::InvalidPurpose.into()) };
         }
-        let valid = self.anchors.iter().filter(|(_, facts)| facts.check_time(now).is_ok());
+        // A trusted certificate that is not a CA stands only for itself.
+        let valid = self.anchors.iter().filter(|(_, facts)| facts.is_authority && facts.check_time(now).is_ok());
         let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
-        let usage = if shown == Shown::ByServer { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        let end = EndEntityCert::try_from(certificate).map_err(translated)?;
-        end.verify_for_usage(algorithms, &anchors, intermediates, now, usage, None, None).map_err(translated)?;
+        let leaf = Leaf::new(certificate)?;
+        let algorithms = self.provider.signature_verification_algorithms.all.iter();
+        let algorithms: Vec<_> = algorithms.map(|algorithm| OverOriginal(&leaf, *algorithm)).collect();
+        let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
+        let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
+        end.verify_for_usage(&algorithms, &anchors, intermediates, now, shown, None, None).map_err(translated)?;
         Ok(())
     }
 }
@@ -95,9 +118,14 @@ fn translated(error: webpki::Error) -> rustls::Error {
     }
 }
 
-/// Lets clients in.
-#[derive(Debug)]
-pub(super) struct Clients(pub(super) Trust);
+/// Verifies clients. The name and revocation rules run inside the handshake, so that a rejected client receives an alert.
+pub(super) struct Clients(pub(super) Trust, pub(super) Arc<Judge>);
+
+impl std::fmt::Debug for Clients {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 impl ClientCertVerifier for Clients {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -110,7 +138,9 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.0.check(certificate, intermediates, now, Shown::ByClient).map(|()| ClientCertVerified::assertion())
+        self.0.check(certificate, intermediates, now, Shown::ByClient)?;
+        self.1.judge(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -119,7 +149,12 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0.provider.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.0.provider.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -128,7 +163,12 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0.provider.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.0.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -164,7 +204,8 @@ impl ServerCertVerifier for Servers {
     ) -> Result<ServerCertVerified, rustls::Error> {
         if let Self::Trusted(trust) = self {
             trust.check(certificate, intermediates, now, Shown::ByServer)?;
-            let end = EndEntityCert::try_from(certificate).map_err(translated)?;
+            let leaf = Leaf::new(certificate)?;
+            let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
             end.verify_is_valid_for_subject_name(name).map_err(translated)?;
         }
         Ok(ServerCertVerified::assertion())
@@ -176,7 +217,12 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.provider().signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.provider().signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -185,7 +231,12 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.provider().signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,5 +1,6 @@
 //! Compatibility with etcd, its tools, third-party clients and earlier releases of Conclave.
 
+mod certificate_forms;
 mod conclavectl;
 mod differential;
 mod drop_in;

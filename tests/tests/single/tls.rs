@@ -260,16 +260,14 @@ fn what_cannot_work_stops_the_start() -> Result<()> {
     let with =
         |more: &[&str]| good.iter().cloned().chain(more.iter().map(|flag| (*flag).to_owned())).collect::<Vec<_>>();
     let path = |file: &Path| file.display().to_string();
-    let (key, certificate) = (format!("--key-file={}", path(&other.key)), path(&papers.good.certificate));
-    let leaf = format!("--trusted-ca-file={certificate}");
+    let key = format!("--key-file={}", path(&other.key));
     let missing = "--trusted-ca-file=/nowhere/ca.pem";
     let empty = papers.file("empty");
     fs::write(&empty, "")?;
     let damaged = format!("--cert-file={}", path(&empty));
-    let cases: [(Vec<String>, &[&str]); 8] = [
+    let cases: [(Vec<String>, &[&str]); 7] = [
         (with(&[&key]), &["--key-file", "other.key", "it is not the key of --cert-file"]),
         (papers.flags("", &expired, false), &["--cert-file", "expired.pem", "has expired on"]),
-        (with(&[&leaf]), &["--trusted-ca-file", "good.pem", "not an authority's (CA)", "CN=authority"]),
         (with(&[missing]), &["--trusted-ca-file /nowhere/ca.pem: No such file"]),
         (with(&["--client-crl-file=/nowhere/list"]), &["--client-crl-file /nowhere/list: No such file"]),
         (with(&[&damaged]), &["--cert-file", "holds no certificate"]),

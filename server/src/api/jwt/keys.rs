@@ -14,8 +14,7 @@ use ring::{
     },
 };
 
-use super::der;
-use crate::config::JwtConfig;
+use crate::{config::JwtConfig, tls::der};
 
 /// etcd's texts, which say it well enough.
 const MISSING: &str = "auth: missing key data";

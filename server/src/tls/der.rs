@@ -1,17 +1,17 @@
-//! As much of DER and PEM as it takes to find a key in its file.
+//! The little DER and PEM that loading keys and rewriting certificates need.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-pub(super) const INTEGER: u8 = 0x02;
-pub(super) const BITS: u8 = 0x03;
-pub(super) const BYTES: u8 = 0x04;
-pub(super) const SEQUENCE: u8 = 0x30;
+pub(crate) const INTEGER: u8 = 0x02;
+pub(crate) const BITS: u8 = 0x03;
+pub(crate) const BYTES: u8 = 0x04;
+pub(crate) const SEQUENCE: u8 = 0x30;
 /// Of the fields that have a number instead of a type.
-pub(super) const FIELD_0: u8 = 0xa0;
-pub(super) const FIELD_1: u8 = 0xa1;
+pub(crate) const FIELD_0: u8 = 0xa0;
+pub(crate) const FIELD_1: u8 = 0xa1;
 
 /// The first block of a PEM file whose label ends in `label`, and its whole label.
-pub(super) fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
+pub(crate) fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
     let mut rest = file;
     loop {
         let (_, after) = rest.split_once("-----BEGIN ")?;
@@ -26,7 +26,7 @@ pub(super) fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
 }
 
 /// Takes the next value off `rest`, if it is of this type.
-pub(super) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
+pub(crate) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&found, after) = rest.split_first()?;
     let (&first, after) = after.split_first()?;
     let (length, after) = match first {
@@ -46,8 +46,42 @@ pub(super) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     Some(value)
 }
 
+/// Takes the next value off `rest`, including its tag and length.
+pub(super) fn take_encoded<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let before = *rest;
+    take(rest, *before.first()?)?;
+    Some(&before[..before.len() - rest.len()])
+}
+
+/// Encodes a value with its tag and length.
+pub(super) fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
+    let length = value.len().to_be_bytes();
+    match &length[value.len().leading_zeros() as usize / 8..] {
+        [] => vec![tag, 0],
+        &[short @ ..0x80] => [&[tag, short], value].concat(),
+        long => [&[tag, 0x80 | long.len() as u8], long, value].concat(),
+    }
+}
+
+/// Encodes an unsigned big-endian number.
+pub(super) fn encode_integer(number: &[u8]) -> Vec<u8> {
+    let mut value: Vec<_> = number.iter().copied().skip_while(|byte| *byte == 0).collect();
+    if value.first().is_none_or(|first| *first >= 0x80) {
+        value.insert(0, 0);
+    }
+    encode(INTEGER, &value)
+}
+
+/// Decodes a sequence of two unsigned numbers: an ECDSA signature or an RSA public key. Only canonical DER is accepted.
+pub(super) fn integer_pair(der: &[u8]) -> Option<[&[u8]; 2]> {
+    let mut rest = take(&mut &*der, SEQUENCE)?;
+    let pair = [take(&mut rest, INTEGER)?, take(&mut rest, INTEGER)?];
+    let is_canonical = encode(SEQUENCE, &pair.map(encode_integer).concat()) == der;
+    is_canonical.then(|| pair.map(|number| number.strip_prefix(&[0]).unwrap_or(number)))
+}
+
 /// The key itself in a SubjectPublicKeyInfo.
-pub(super) fn subject_key(der: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn subject_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut rest = der;
     let mut info = take(&mut rest, SEQUENCE)?;
     take(&mut info, SEQUENCE)?;
@@ -56,7 +90,7 @@ pub(super) fn subject_key(der: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The key that a certificate is for. Nothing else of it is looked at, as in etcd.
-pub(super) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut rest = der;
     let mut certificate = take(&mut rest, SEQUENCE)?;
     let mut body = take(&mut certificate, SEQUENCE)?;
@@ -69,7 +103,7 @@ pub(super) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Private and public half of an EC key, from RFC 5915 or from PKCS #8 around it.
-pub(super) fn ec_pair(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+pub(crate) fn ec_pair(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let mut rest = der;
     let mut key = take(&mut rest, SEQUENCE)?;
     take(&mut key, INTEGER)?;

@@ -1,0 +1,152 @@
+//! The signature algorithms that Go verifies: ring's, plus P-521, ECDSA with SHA-512, and RSA keys of 1024 to 2047 bits.
+
+use ring::digest::{self, SHA256, SHA384, SHA512, digest};
+use rustls::{
+    SignatureScheme as Scheme,
+    crypto::WebPkiSupportedAlgorithms,
+    pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, alg_id},
+};
+use webpki::ring as stock;
+use x509_parser::num_bigint::BigUint;
+
+use super::{der, ecdsa::Curve};
+
+type Algorithm = &'static dyn SignatureVerificationAlgorithm;
+type Hash = &'static digest::Algorithm;
+
+static P256_SHA512: Algorithm = &Ecdsa(Curve::P256, &SHA512, alg_id::ECDSA_SHA512);
+static P384_SHA512: Algorithm = &Ecdsa(Curve::P384, &SHA512, alg_id::ECDSA_SHA512);
+static P521_SHA256: Algorithm = &Ecdsa(Curve::P521, &SHA256, alg_id::ECDSA_SHA256);
+static P521_SHA384: Algorithm = &Ecdsa(Curve::P521, &SHA384, alg_id::ECDSA_SHA384);
+static P521_SHA512: Algorithm = &Ecdsa(Curve::P521, &SHA512, alg_id::ECDSA_SHA512);
+static PKCS1_SHA256: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA256, &SHA256, Padding::Pkcs1 { hash_arc: 1 });
+static PKCS1_SHA384: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA384, &SHA384, Padding::Pkcs1 { hash_arc: 2 });
+static PKCS1_SHA512: Algorithm = &Rsa(stock::RSA_PKCS1_2048_8192_SHA512, &SHA512, Padding::Pkcs1 { hash_arc: 3 });
+static PSS_SHA256: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA256_LEGACY_KEY, &SHA256, Padding::Pss);
+static PSS_SHA384: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA384_LEGACY_KEY, &SHA384, Padding::Pss);
+static PSS_SHA512: Algorithm = &Rsa(stock::RSA_PSS_2048_8192_SHA512_LEGACY_KEY, &SHA512, Padding::Pss);
+
+pub(super) static SUPPORTED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
+    all: &[
+        stock::ECDSA_P256_SHA256,
+        stock::ECDSA_P256_SHA384,
+        P256_SHA512,
+        stock::ECDSA_P384_SHA256,
+        stock::ECDSA_P384_SHA384,
+        P384_SHA512,
+        P521_SHA256,
+        P521_SHA384,
+        P521_SHA512,
+        stock::ED25519,
+        PSS_SHA256,
+        PSS_SHA384,
+        PSS_SHA512,
+        PKCS1_SHA256,
+        PKCS1_SHA384,
+        PKCS1_SHA512,
+        stock::RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
+        stock::RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
+        stock::RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
+    ],
+    // TLS 1.3 uses the first algorithm of a scheme. In TLS 1.2 a scheme does not fix the curve.
+    mapping: &[
+        (Scheme::ECDSA_NISTP384_SHA384, &[stock::ECDSA_P384_SHA384, stock::ECDSA_P256_SHA384, P521_SHA384]),
+        (Scheme::ECDSA_NISTP256_SHA256, &[stock::ECDSA_P256_SHA256, stock::ECDSA_P384_SHA256, P521_SHA256]),
+        (Scheme::ECDSA_NISTP521_SHA512, &[P521_SHA512, P256_SHA512, P384_SHA512]),
+        (Scheme::ED25519, &[stock::ED25519]),
+        (Scheme::RSA_PSS_SHA512, &[PSS_SHA512]),
+        (Scheme::RSA_PSS_SHA384, &[PSS_SHA384]),
+        (Scheme::RSA_PSS_SHA256, &[PSS_SHA256]),
+        (Scheme::RSA_PKCS1_SHA512, &[PKCS1_SHA512]),
+        (Scheme::RSA_PKCS1_SHA384, &[PKCS1_SHA384]),
+        (Scheme::RSA_PKCS1_SHA256, &[PKCS1_SHA256]),
+    ],
+};
+
+#[derive(Debug)]
+struct Ecdsa(Curve, Hash, AlgorithmIdentifier);
+
+impl SignatureVerificationAlgorithm for Ecdsa {
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        self.0.verify(key, digest(self.1, message).as_ref(), signature).ok_or(InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.0.id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.2
+    }
+}
+
+/// Uses ring's algorithm, except for keys that are too short for it.
+#[derive(Debug)]
+struct Rsa(Algorithm, Hash, Padding);
+
+#[derive(Debug)]
+enum Padding {
+    /// `hash_arc` is the last number of the hash function's object identifier.
+    Pkcs1 {
+        hash_arc: u8,
+    },
+    Pss,
+}
+
+impl SignatureVerificationAlgorithm for Rsa {
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        let [modulus, exponent] = der::integer_pair(key).ok_or(InvalidSignature)?;
+        if modulus.len() >= 256 {
+            return self.0.verify_signature(key, message, signature);
+        }
+        // RFC 8017, sections 8.1.2 and 8.2.2. All values are public, so timing does not matter.
+        let [n, e, s] = [modulus, exponent, signature].map(BigUint::from_bytes_be);
+        let key_is_valid = n.bits() >= 1024 && n.bit(0) && e.bit(0) && (2..=31).contains(&e.bits());
+        if !key_is_valid || signature.len() != modulus.len() || s >= n {
+            return Err(InvalidSignature);
+        }
+        let (encoded, hash) = (s.modpow(&e, &n), digest(self.1, message));
+        let is_valid = match self.2 {
+            Padding::Pkcs1 { hash_arc } => encoded == pkcs1_encoding(hash_arc, hash.as_ref(), modulus.len()),
+            Padding::Pss => is_pss_encoding(&encoded, n.bits() as usize - 1, &hash),
+        };
+        is_valid.then_some(()).ok_or(InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.0.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.0.signature_alg_id()
+    }
+}
+
+/// RFC 8017, section 9.2.
+fn pkcs1_encoding(hash_arc: u8, hash: &[u8], length: usize) -> BigUint {
+    let algorithm = der::encode(der::SEQUENCE, &[6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, hash_arc, 5, 0]);
+    let info = der::encode(der::SEQUENCE, &[algorithm, der::encode(der::BYTES, hash)].concat());
+    BigUint::from_bytes_be(&[vec![0, 1], vec![0xff; length - info.len() - 3], vec![0], info].concat())
+}
+
+/// RFC 8017, section 9.1.2, with a salt as long as the hash.
+fn is_pss_encoding(encoded: &BigUint, bits: usize, hash: &digest::Digest) -> bool {
+    let (algorithm, length, hash_length) = (hash.algorithm(), bits.div_ceil(8), hash.as_ref().len());
+    if encoded.bits() > bits as u64 || length < 2 * hash_length + 2 {
+        return false;
+    }
+    let mut bytes = encoded.to_bytes_le();
+    bytes.resize(length, 0);
+    bytes.reverse();
+    let trailer = bytes.pop();
+    let (block, seed) = bytes.split_at_mut(length - hash_length - 1);
+    for (counter, chunk) in (0_u32..).zip(block.chunks_mut(hash_length)) {
+        let mask = digest(algorithm, &[&*seed, &counter.to_be_bytes()].concat());
+        chunk.iter_mut().zip(mask.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
+    }
+    block[0] &= 0xff >> (8 * length - bits);
+    let (padding, salt) = block.split_at(block.len() - hash_length);
+    trailer == Some(0xbc)
+        && matches!(padding, [zeros @ .., 1] if zeros.iter().all(|byte| *byte == 0))
+        && digest(algorithm, &[&[0; 8], hash.as_ref(), salt].concat()).as_ref() == seed
+}
