@@ -20,6 +20,7 @@
 
 mod causes;
 mod connection;
+mod conversion;
 mod corruption;
 mod descriptors;
 mod forced;
@@ -226,6 +227,7 @@ impl Server {
         // a folder that others may look into.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         forced::memory(&config)?;
+        let Some(config) = front.block_on(conversion::run(config, &bound.peer, &mut ends))? else { return Ok(None) };
         forced::new_cluster(&config)?;
         let Some(mut config) = front.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
         let opening = Node::open(node_config(&config))?;

@@ -47,6 +47,7 @@ pub struct EtcdFile<R> {
     bolt: Reader<R>,
     /// Without its revision, which only the keys tell.
     point: Point,
+    consistent_index: u64,
     auth: auth::Status,
     version: String,
     digest: String,
@@ -112,13 +113,15 @@ impl<R: Read + Seek> EtcdFile<R> {
         }
         let (revision, compacted) = (Revision::FIRST, Revision::NEVER);
         let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
-        let (mut auth, mut version) = (auth::Status::FIRST, String::new());
+        let (mut auth, mut version, mut consistent_index) = (auth::Status::FIRST, String::new(), 0);
         for bucket in [schema::META, schema::AUTH] {
             bolt.walk(bucket, &mut |key, value| {
                 let number =
                     || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
                 match &key[..] {
-                    schema::INDEX => point.index = LogIndex(number()?),
+                    schema::INDEX => {
+                        (point.index, consistent_index) = (LogIndex(number()?), decode_number(&value).unwrap_or(0))
+                    }
                     schema::TERM => point.term = Term(number()?),
                     // For clients a compaction holds from when it is begun.
                     schema::COMPACTED | schema::COMPACTING => {
@@ -133,7 +136,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Ok(())
             })?;
         }
-        Ok(Self { bolt, point, auth, version, digest })
+        Ok(Self { bolt, point, consistent_index, auth, version, digest })
     }
 
     /// The cluster that the file is of.
@@ -149,6 +152,22 @@ impl<R: Read + Seek> EtcdFile<R> {
             Ok(())
         })?;
         Ok(all)
+    }
+
+    /// The IDs of former members.
+    pub(super) fn removed_members(&mut self) -> Result<BTreeSet<MemberId>, Unfit> {
+        let mut removed = BTreeSet::new();
+        self.bolt.walk(schema::REMOVED, &mut |key, _| {
+            let id = u64::from_str_radix(&String::from_utf8_lossy(&key), 16);
+            removed.insert(MemberId(id.map_err(|_| unreadable(schema::REMOVED, &key))?));
+            Ok(())
+        })?;
+        Ok(removed)
+    }
+
+    /// The index of the last WAL entry that the database reflects, or 0.
+    pub fn consistent_index(&self) -> u64 {
+        self.consistent_index
     }
 
     /// Judges every record. Holds some thirty bytes for each key that lives; `progress` is told how many bytes were read.

@@ -21,6 +21,9 @@ mod schema;
 
 mod export;
 mod import;
+mod membership;
+mod replay;
+mod wal;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -35,6 +38,9 @@ use ring::digest::Context;
 pub use bolt::is_bolt as begins_as_one;
 pub use export::Export;
 pub use import::{Contents, EtcdFile};
+pub use membership::Membership;
+pub use replay::replay;
+pub use wal::Wal;
 
 /// Why a file is not taken.
 #[derive(Debug, thiserror::Error)]

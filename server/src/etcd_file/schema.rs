@@ -53,12 +53,17 @@ pub(super) struct Lease {
 pub(super) struct Member {
     pub(super) id: u64,
     pub(super) name: String,
-    #[serde(rename = "peerURLs")]
+    #[serde(rename = "peerURLs", deserialize_with = "list_or_null")]
     pub(super) peer_urls: Vec<String>,
     #[serde(rename = "clientURLs")]
     pub(super) client_urls: Vec<String>,
     #[serde(rename = "isLearner")]
     pub(super) learner: bool,
+}
+
+/// Go writes an empty list as `null`.
+fn list_or_null<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+    Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
 /// Revision, `_`, sub, and `t` on a deletion.

@@ -63,6 +63,7 @@ mod dial;
 mod join;
 
 mod accept;
+pub mod announcement;
 mod door;
 mod start;
 

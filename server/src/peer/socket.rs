@@ -20,6 +20,17 @@ pub enum ListenSocket {
     Unix(std::os::unix::net::UnixListener),
 }
 
+impl ListenSocket {
+    /// # Errors
+    /// If the descriptor cannot be duplicated.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        match self {
+            Self::Tcp(socket) => socket.try_clone().map(Self::Tcp),
+            Self::Unix(socket) => socket.try_clone().map(Self::Unix),
+        }
+    }
+}
+
 /// A [`ListenSocket`] that is registered with the current runtime.
 pub(super) enum Acceptor {
     Tcp(TcpListener),

@@ -40,12 +40,14 @@ mod file;
 mod increment;
 mod source;
 
+mod etcd_dir;
 mod folder;
 mod recover;
 
 #[cfg(test)]
 mod tests;
 
+pub use etcd_dir::EtcdDir;
 pub use file::{BadFile, Held};
 pub use folder::{Restore, RestoreFailed, Restored, Stage};
 pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};

@@ -360,7 +360,7 @@ fn a_folder_with_something_in_it_is_left_alone() {
     assert!(matches!(error, RestoreFailed::Folder(DataDirError::Occupied(_))), "{error}");
     assert_eq!(fs::read(bench.path("data/identity")).unwrap(), identity);
     fs::create_dir(bench.path("foreign")).unwrap();
-    fs::write(bench.path("foreign/file"), "x").unwrap();
+    fs::write(bench.path("foreign/archive"), "x").unwrap();
     let error = run(&bench.restore("foreign")).unwrap_err();
     assert!(matches!(error, RestoreFailed::Folder(DataDirError::NotOurs { .. })), "{error}");
     // One that is there and empty is taken, as the root of a volume is.

@@ -92,10 +92,10 @@ fn conflicting_environment() -> Result<()> {
 #[test]
 fn data_folder_that_is_not_ours() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let precious = folder.path().join("thesis.txt");
+    let precious = folder.path().join("archive");
     fs::write(&precious, "years of work")?;
     let ended = refuse(Kind::Conclave, folder.path(), &[], &[])?;
-    says(&ended, &["not a Conclave data folder", "thesis.txt"]);
+    says(&ended, &["not a Conclave data folder", "archive"]);
     assert_eq!(fs::read_to_string(&precious)?, "years of work");
     assert_eq!(fs::read_dir(folder.path())?.count(), 1, "something was added to it");
 
@@ -103,8 +103,8 @@ fn data_folder_that_is_not_ours() -> Result<()> {
     says(&refuse(Kind::Conclave, file.path(), &[], &[])?, &["is not a folder"]);
 
     let etcd = tempfile::tempdir()?;
-    fs::create_dir(etcd.path().join("member"))?;
-    says(&refuse(Kind::Conclave, etcd.path(), &[], &[])?, &["belongs to an etcd member"]);
+    fs::create_dir_all(etcd.path().join("member/wal"))?;
+    says(&refuse(Kind::Conclave, etcd.path(), &[], &[])?, &["cannot read member/snap/db"]);
     Ok(())
 }
 

@@ -74,6 +74,19 @@ impl Building {
         Ok(building)
     }
 
+    /// Puts the log in `log_at`, a directory that only this work uses, and clears what an earlier attempt left there.
+    ///
+    /// # Errors
+    /// If the directory or the link to it cannot be created.
+    pub fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
+        remove(&self.folder, LOG)?;
+        if log_at.exists() {
+            fs::remove_dir_all(log_at).map_err(|error| self.folder.failed("clear its log directory", error))?;
+        }
+        self.folder.link_log(log_at)?;
+        self.folder.sync()
+    }
+
     /// Takes away everything that may have been made, and nothing else.
     fn clear(&self) -> Result<(), DataDirError> {
         for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, ARCHIVE]) {

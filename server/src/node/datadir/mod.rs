@@ -16,8 +16,8 @@
 //! # Invariants
 //! - *One process at a time.* The folder itself is locked with `flock` as long as [`DataDir`] or [`FreshDir`] lives; the
 //!   kernel lets go when the process dies (`a_second_process_is_refused`).
-//! - *A folder that is not ours is not touched.* Without an identity only an empty one is taken, where an identity that
-//!   was never finished counts as empty (`a_folder_that_is_not_ours_is_left_alone`).
+//! - *A folder that is not ours is not touched.* Without an identity it must hold none of the names above; unrelated
+//!   files are ignored (`a_folder_that_is_not_ours_is_left_alone`).
 //! - *A member is itself or nobody.* The identity is durable before the first raft write, and once the log exists it
 //!   says so; a log that is missing later is then a loss and never a fresh start (`crash_at_every_call_of_the_identity`
 //!   in the test crate).
@@ -40,6 +40,7 @@
 //! What is in `log/` and `kv/`; whether the identity fits the configured cluster (`node`).
 
 mod addresses;
+mod conversion;
 mod identity;
 mod known;
 mod origin;
@@ -64,6 +65,7 @@ use super::log::{LogOptions, RealIo};
 
 pub use addresses::{note_members, noted_members};
 pub use building::Building;
+pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::KnownPeers;
 pub use origin::{How, Origin};
@@ -84,6 +86,20 @@ const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
     io::ErrorKind::InvalidInput,
     io::ErrorKind::Unsupported,
 ];
+/// Names that a member writes; one that ends in a dash is a prefix. Without an identity they are lost data or another program's.
+const RESERVED: &[&str] = &[
+    LOG,
+    "log.new",
+    "log.aside-",
+    KV,
+    KV_ASIDE,
+    ARCHIVE,
+    "ballast",
+    "members",
+    "identity.copy",
+    "known-peers",
+    "known-peers.copy",
+];
 /// What a file system puts into the root of a fresh volume.
 const IGNORED: &str = "lost+found";
 /// Certificates that the member made for itself (`--auto-tls`), which it needs before it knows who it is.
@@ -101,8 +117,8 @@ pub enum DataDirError {
     #[error("data folder {0} is already in use by another process")]
     Locked(PathBuf),
     #[error(
-        "data folder {0} belongs to an etcd member (it holds `member/`). It was not touched. Give this member an empty \
-         folder with --data-dir; `conclavectl import etcd-snapshot` makes one with etcd's data"
+        "data folder {0} belongs to an etcd member (it holds `member/`). It was not touched. Start `conclave` on it to \
+         convert it, or choose another --data-dir"
     )]
     Etcd(PathBuf),
     #[error(
@@ -423,7 +439,7 @@ impl Folder {
         };
         let names = entries
             .map(|entry| entry.map_or_else(|_| String::new(), |entry| entry.file_name().to_string_lossy().into()));
-        match names.into_iter().find(|name: &String| name != IGNORED) {
+        match names.into_iter().find(|name: &String| name != IGNORED && !name.starts_with('.')) {
             Some(_) => Err(DataDirError::LogFolderTaken(log_at.to_owned())),
             None => Ok(()),
         }
@@ -436,14 +452,26 @@ impl Folder {
             names
                 .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
         }
-        if names.iter().any(|name| name == "member") {
+        if has_etcd_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
             return Err(DataDirError::Etcd(self.path.clone()));
         }
-        let meaningless = [IGNORED, CERTIFICATES, identity::FILE.new_name, unfinished::FILE.new_name];
-        match names.into_iter().filter(|name| !meaningless.contains(&&name[..])).min() {
-            Some(found) => Err(DataDirError::NotOurs { path: self.path.clone(), found }),
-            None => Ok(()),
+        let is_reserved =
+            |name: &&String| RESERVED.iter().any(|own| *name == own || own.ends_with('-') && name.starts_with(own));
+        if let Some(found) = names.iter().filter(is_reserved).min() {
+            return Err(DataDirError::NotOurs { path: self.path.clone(), found: found.clone() });
         }
+        let expected = [
+            IGNORED,
+            CERTIFICATES,
+            "member",
+            conversion::FILE.name,
+            identity::FILE.new_name,
+            unfinished::FILE.new_name,
+        ];
+        if let Some(filename) = names.iter().filter(|name| !expected.contains(&name.as_str())).min() {
+            tracing::warn!(target: "conclave", filename, "found invalid file under data directory; ignoring it");
+        }
+        Ok(())
     }
 
     fn has(&self, file: &str) -> Result<bool, DataDirError> {

@@ -77,8 +77,10 @@ fn a_folder_that_is_not_ours_is_left_alone() {
     fs::write(temp.path().join("identity.new"), "half").unwrap();
     assert!(matches!(DataDir::open(temp.path()).unwrap(), Opened::Fresh(_)), "an unfinished founding counts as empty");
     fs::write(temp.path().join("thesis.tex"), "years of work").unwrap();
-    assert!(refusal(temp.path()).contains("it holds `thesis.tex`"));
-    fs::create_dir(temp.path().join("member")).unwrap();
+    assert!(matches!(DataDir::open(temp.path()).unwrap(), Opened::Fresh(_)), "unrelated files are ignored");
+    fs::create_dir(temp.path().join("kv")).unwrap();
+    assert!(refusal(temp.path()).contains("it holds `kv`"));
+    fs::create_dir_all(temp.path().join("member/wal")).unwrap();
     assert!(refusal(temp.path()).contains("belongs to an etcd member"));
     assert!(refusal(&temp.path().join("thesis.tex")).ends_with("is not a folder"));
 }

@@ -1,0 +1,208 @@
+//! Conclave starts on the data directories that etcd and etcdutl leave behind.
+
+use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    cluster::Cluster,
+    drop_in::{Started, soon},
+    etcdctl::Bare,
+    process::{Kind, peers, run_to_end},
+    secured::Papers,
+};
+use serde_json::Value;
+
+const ALL: [usize; 3] = [0, 1, 2];
+
+/// Runs etcdctl as root against member `n`.
+fn ctl(cluster: &Cluster, n: usize, command: &str) -> Result<String> {
+    let mut arguments: Vec<_> = ["--user=root:r", "--dial-timeout=30s", "--command-timeout=30s"]
+        .into_iter()
+        .chain(command.split(' '))
+        .collect();
+    let secure = format!("--endpoints=https://{}", cluster.members[n].client);
+    if cluster.members[n].scheme == "https" {
+        arguments.extend([secure.as_str(), "--insecure-skip-tls-verify"]);
+    }
+    let printed = Bare::new(cluster.members[n].client).run(&arguments, "\nput t1 1\nput t2 2\n\n\n")?;
+    ensure!(printed.success, "{command}: {printed:?}\n{}", cluster.logs());
+    Ok(printed.out)
+}
+
+fn etcd_cluster(size: usize) -> Result<Cluster> {
+    let mut cluster = Cluster::plan(Kind::Etcd, size, 1)?;
+    cluster.members.iter_mut().for_each(|member| member.flags.push("--bcrypt-cost=4".to_owned()));
+    Ok(cluster)
+}
+
+/// Issues every kind of request that etcd logs, and one that it rejects when applying it.
+fn populate(cluster: &Cluster) -> Result<()> {
+    let run = |script: &str| script.split(", ").try_for_each(|command| ctl(cluster, 0, command).map(drop));
+    run("put a 1, put a 2, put b 1, compact 3, del b, txn, user add root:r, user grant-role root root, auth enable")?;
+    run(
+        "user add u:p, role add w, role grant-permission w readwrite u, role grant-permission w read a, user grant-role u w",
+    )?;
+    run("role revoke-permission w a, user add x --no-password, role add x, user grant-role x x, user revoke-role x x")?;
+    run("role delete x, user delete x, put u 1 --user=u:p")?;
+    ensure!(ctl(cluster, 0, "put forbidden 1 --user=u:p").is_err());
+    let grant = || anyhow::Ok(ctl(cluster, 0, "lease grant 3600")?.split(' ').nth(1).context("a lease ID")?.to_owned());
+    let (kept, revoked) = (grant()?, grant()?);
+    run(&format!("put kept 1 --lease={kept}, put revoked 1 --lease={revoked}, lease revoke {revoked}"))
+}
+
+/// Everything that must survive, as member `n` reports it.
+fn observe(cluster: &Cluster, n: usize) -> Result<Vec<String>> {
+    let mut seen = Vec::new();
+    for revision in [0, 4, 6] {
+        let mut range: Value =
+            serde_json::from_str(&ctl(cluster, n, &format!("get --from-key a --rev={revision} -w json"))?)?;
+        range["header"]["raft_term"].take();
+        seen.push(range.to_string());
+    }
+    for command in
+        ["endpoint hashkv", "member list", "lease list", "user list", "role get w", "auth status", "get u --user=u:p"]
+    {
+        seen.push(ctl(cluster, n, command)?);
+    }
+    Ok(seen)
+}
+
+fn stop(cluster: &mut Cluster, n: usize) -> Result<()> {
+    cluster.members[n].server.take().context("the member runs")?.stop().map(drop)
+}
+
+fn checksums(data_dir: &Path) -> Result<String> {
+    let mut find = Command::new("find");
+    find.arg(data_dir.join("member")).args(["-type", "f", "-exec", "cksum", "{}", "+"]);
+    Ok(run_to_end(find)?.stdout)
+}
+
+fn assert_refused(cluster: &Cluster, reason: &str) -> Result<()> {
+    let ended = run_to_end(cluster.command(0)?)?;
+    ensure!(ended.status.code() == Some(78) && ended.stderr.contains(reason), "{ended:?}");
+    Ok(())
+}
+
+#[test]
+fn three_members_keep_their_data_and_ids() -> Result<()> {
+    let (mut cluster, papers) = (etcd_cluster(3)?, Papers::new()?);
+    cluster.secure(&papers.authority, &papers.good);
+    cluster.start_members(&ALL)?;
+    populate(&cluster)?;
+    let before = ALL.map(|n| observe(&cluster, n));
+    ALL.into_iter().try_for_each(|n| stop(&mut cluster, n))?;
+    let files = ALL.map(|n| checksums(&cluster.members[n].data_dir));
+    cluster.kind = Kind::Conclave;
+    cluster.start_members(&ALL)?;
+    for (n, (before, files)) in before.into_iter().zip(files).enumerate() {
+        assert_eq!(soon(|| observe(&cluster, n))?, before?);
+        assert_eq!(checksums(&cluster.members[n].data_dir)?, files?);
+    }
+    for n in ALL {
+        stop(&mut cluster, n)?;
+        soon(|| ctl(&cluster, (n + 1) % 3, "put after 1"))?;
+        cluster.start_members(&[n])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_lagging_member_waits_for_a_majority_and_loses_no_write() -> Result<()> {
+    let mut cluster = etcd_cluster(3)?;
+    for member in &mut cluster.members {
+        member.flags.push(format!("--wal-dir={}-wal", member.data_dir.display()));
+    }
+    cluster.start_members(&ALL)?;
+    stop(&mut cluster, 0)?;
+    ctl(&cluster, 1, "put late 1")?;
+    [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
+    cluster.kind = Kind::Conclave;
+    assert_refused(&cluster, "set the --wal-dir that etcd used")?;
+    let mut alone = cluster.command(0)?;
+    alone.args(&cluster.members[0].flags);
+    Started::new(alone)?.until("waiting for the other etcd members")?;
+    for (start, read) in [(&ALL[..2], 0), (&ALL[2..], 2)] {
+        cluster.start_members(start)?;
+        assert_eq!(soon(|| ctl(&cluster, read, "get late"))?, "late\n1\n");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_wal_tail_is_replayed_across_kills_and_etcd_remains_a_way_back() -> Result<()> {
+    let mut cluster = etcd_cluster(1)?;
+    let dir = cluster.members[0].data_dir.clone();
+    cluster.start_members(&[0])?;
+    stop(&mut cluster, 0)?;
+    let empty = fs::read(dir.join("member/snap/db"))?;
+    cluster.start_members(&[0])?;
+    populate(&cluster)?;
+    ctl(&cluster, 0, "member add l --learner --peer-urls=http://127.0.0.1:1")?;
+    let before = observe(&cluster, 0)?;
+    cluster.kill(0)?;
+    // Now every write is only in the WAL.
+    fs::write(dir.join("member/snap/db"), empty)?;
+
+    cluster.kind = Kind::Conclave;
+    let wal = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(dir.join("member/wal/0000000000000000-0000000000000000.wal"))?;
+    let mut intact = [0; 16];
+    wal.read_exact_at(&mut intact, 1024)?;
+    wal.write_all_at(&[0xff; 16], 1024)?;
+    assert_refused(&cluster, "fails its checksum")?;
+    wal.write_all_at(&intact, 1024)?;
+    // The kernel kills the process when a file outgrows the limit: first in the store, then in the Raft log.
+    for bytes in [2_000, 1_000_000] {
+        let (server, mut limited) = (cluster.command(0)?, Command::new("prlimit"));
+        limited.args(["--core=0", &format!("--fsize={bytes}")]).arg(server.get_program()).args(server.get_args());
+        let ended = run_to_end(limited)?;
+        assert!(!ended.status.success() && dir.join("unfinished").exists(), "{ended:?}");
+    }
+    for kind in [Kind::Conclave, Kind::Conclave, Kind::Etcd] {
+        cluster.kind = kind;
+        cluster.start_members(&[0])?;
+        assert_eq!(observe(&cluster, 0)?, before, "{}", kind.name());
+        stop(&mut cluster, 0)?;
+    }
+    cluster.kind = Kind::Conclave;
+    assert_refused(&cluster, "etcd has run or been restored here since")
+}
+
+#[test]
+fn three_members_start_after_etcdutl_restore() -> Result<()> {
+    let old = Cluster::start(Kind::Conclave, 1, 1)?;
+    let snapshot = old.members[0].data_dir.with_extension("db");
+    ctl(&old, 0, "put a 1")?;
+    ctl(&old, 0, &format!("snapshot save {}", snapshot.display()))?;
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    for n in ALL {
+        let (server, mut restore) = (cluster.command(n)?, Command::new(peers()?.join("etcdutl")));
+        let shared = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="];
+        restore.args(["snapshot", "restore", "--bump-revision=1000", "--mark-compacted"]).arg(&snapshot);
+        restore
+            .args(server.get_args().filter(|flag| shared.iter().any(|name| flag.to_string_lossy().starts_with(name))));
+        let ended = run_to_end(restore)?;
+        ensure!(ended.status.success(), "{ended:?}");
+    }
+    cluster.start_members(&ALL)?;
+    for n in ALL {
+        let range: Value = serde_json::from_str(&soon(|| ctl(&cluster, n, "get a -w json"))?)?;
+        assert!(range["header"]["revision"] == 1002 && range["kvs"][0]["mod_revision"] == 2, "{range}");
+    }
+    Ok(())
+}
+
+#[test]
+fn force_new_cluster_converts_the_last_member_alone() -> Result<()> {
+    let mut cluster = Cluster::start(Kind::Etcd, 2, 1)?;
+    ctl(&cluster, 0, "put a 1")?;
+    [0, 1].into_iter().try_for_each(|n| cluster.kill(n))?;
+    cluster.kind = Kind::Conclave;
+    cluster.members[1].flags.push("--force-new-cluster".to_owned());
+    cluster.start_members(&[1])?;
+    assert_eq!(ctl(&cluster, 1, "get a")?, "a\n1\n");
+    assert_eq!(ctl(&cluster, 1, "member list")?.lines().count(), 1);
+    Ok(())
+}
