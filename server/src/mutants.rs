@@ -101,6 +101,14 @@ pub enum Mutant {
     AlarmDropsAuth,
     /// What a transaction in a transaction does needs no right.
     NestedUnasked,
+    /// Requests with the same idempotency key and the same CRC32C count as the same request.
+    WeakFingerprint,
+    /// Members build the key-values of a response that no client of theirs waits for.
+    ReplyOnEveryMember,
+    /// A transaction that fits the decoder's recursion limit as a request exceeds it as a log entry.
+    DeepTxnUnreadable,
+    /// The log cannot store an entry that is larger than this member's segments.
+    EntryExceedsSegment,
     /// Who may write a key is told what it held.
     PrevKvUnasked,
     /// Who may read a key may watch all behind it.
@@ -165,6 +173,10 @@ impl Mutant {
         Self::AuthForgotten,
         Self::AlarmDropsAuth,
         Self::NestedUnasked,
+        Self::WeakFingerprint,
+        Self::ReplyOnEveryMember,
+        Self::DeepTxnUnreadable,
+        Self::EntryExceedsSegment,
         Self::PrevKvUnasked,
         Self::FromKeyUnasked,
         Self::LockOfTheDead,
@@ -185,6 +197,10 @@ impl Mutant {
             Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => {
                 Finder::Test("state::tests::scripts::rights")
             }
+            Self::WeakFingerprint => Finder::Test("state::tests::idempotency::colliding_requests_are_refused"),
+            Self::ReplyOnEveryMember => Finder::Test("state::tests::replies::only_the_proposer_builds_a_reply"),
+            Self::DeepTxnUnreadable => Finder::Test("state::tests::nesting::every_decodable_txn_replays"),
+            Self::EntryExceedsSegment => Finder::Test("node::log::tests::entries_larger_than_a_segment_are_stored"),
             Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_a_right_to_all_that_it_tells"),
             Self::LockOfTheDead => Finder::Test("api::tests::lines::who_lost_its_lease_has_no_turn"),
             Self::CleanupDeletesGrantedKey => {

@@ -2,6 +2,12 @@
 
 use std::fmt;
 
+/// The largest log entry: a request of 512 MiB with its header.
+///
+/// It is a constant because every member must accept any entry that another member proposed, whatever its own flags are.
+/// The limits on peer frames, snapshot blocks and backup increments are derived from it.
+pub const MAX_ENTRY_BYTES: usize = 513 << 20;
+
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*

@@ -103,13 +103,16 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
-    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request);
+    let max_bytes = api.rooms.replies.capacity();
+    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, max_bytes);
     if let Some(response) = effort(&request, &view).at_once(&view, read) {
         return Ok(frame::encode(&pb::TxnResponse { header, ..response? }).into());
     }
     let published = api.handle.published().clone();
-    let make =
-        move || Ok(frame::encode(&pb::TxnResponse { header, ..state::read_txn(&published, &view, &request)? }).into());
+    let make = move || {
+        Ok(frame::encode(&pb::TxnResponse { header, ..state::read_txn(&published, &view, &request, max_bytes)? })
+            .into())
+    };
     range::make_long(api, make).await
 }
 

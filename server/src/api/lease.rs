@@ -65,7 +65,11 @@ async fn grant_ms(
         return Err(Error::TooManyLeases);
     }
     // Chosen here and carried in the command, so that every member grants the same one.
-    let id = if id == 0 { choose_id() } else { id };
+    let id = match id {
+        0 if idempotency.is_empty() => choose_id(),
+        0 => crate::state::lease_id_for(caller.as_ref(), &idempotency).0,
+        id => id,
+    };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
     let answer = api.handle.propose_for(caller, command, idempotency).await?;
     Ok(headed!(api, answer, LeaseGrant))

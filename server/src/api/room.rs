@@ -39,6 +39,11 @@ impl Room {
         Arc::new(Self { held: AtomicUsize::new(0), most })
     }
 
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.most
+    }
+
     /// Whether there is any left.
     ///
     /// # Errors

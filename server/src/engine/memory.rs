@@ -11,6 +11,7 @@
 //! one costs the same whatever the store holds. A version is forgotten when neither a view nor a crash can reach it.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, VecDeque},
     ops::Bound::{self, Excluded, Included, Unbounded},
     sync::{Arc, Mutex, MutexGuard},
@@ -63,6 +64,7 @@ struct Twin {
     floor: Revision,
     rng: ChaCha8Rng,
     counts: MemoryCounts,
+    bytes_read: Cell<usize>,
 }
 
 impl MemoryEngine {
@@ -96,6 +98,12 @@ impl MemoryEngine {
     #[must_use]
     pub fn counts(&self) -> MemoryCounts {
         self.lock().counts
+    }
+
+    /// Bytes of the entries that lookups and cursors have visited, deleted ones included. Tests measure cost by it.
+    #[must_use]
+    pub fn bytes_read(&self) -> usize {
+        self.lock().bytes_read.get()
     }
 
     fn lock(&self) -> MutexGuard<'_, Twin> {
@@ -192,6 +200,7 @@ impl Twin {
             floor: Revision::NEVER,
             rng,
             counts: MemoryCounts::default(),
+            bytes_read: Cell::new(0),
         }
     }
 
@@ -205,6 +214,12 @@ impl Twin {
             self.hidden.push_back((self.sequence, family, key.clone()));
         }
         entries.entry(key).or_default().push((self.sequence, value));
+    }
+
+    fn read<'a>(&self, key: &[u8], versions: Option<&'a Versions>, sequence: u64) -> Option<&'a Bytes> {
+        let value = versions.and_then(|versions| at(versions, sequence));
+        self.bytes_read.set(self.bytes_read.get() + key.len() + value.map_or(0, Bytes::len));
+        value
     }
 
     fn hide_all(&mut self) {
@@ -287,7 +302,7 @@ impl Drop for MemoryView {
 impl MemoryView {
     pub(super) fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let twin = self.engine.lock();
-        at(twin.families[family as usize].get(key)?, self.sequence).cloned()
+        twin.read(key, twin.families[family as usize].get(key), self.sequence).cloned()
     }
 
     pub(super) fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> MemoryCursor<'_> {
@@ -341,7 +356,8 @@ impl MemoryCursor<'_> {
         let twin = self.view.engine.lock();
         let entries = twin.families[self.family as usize].range::<[u8], _>((from, Unbounded));
         let below_end = entries.take_while(|(key, _)| self.to.as_ref().is_none_or(|to| *key < to));
-        let mut visible = below_end.filter_map(|(key, versions)| Some((key, at(versions, self.view.sequence)?)));
+        let mut visible =
+            below_end.filter_map(|(key, versions)| Some((key, twin.read(key, Some(versions), self.view.sequence)?)));
         self.entry = visible.next().map(|(key, value)| (key.clone(), value.clone()));
     }
 }

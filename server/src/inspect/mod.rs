@@ -17,8 +17,6 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1 as entry;
-use prost::Message;
 
 use crate::{
     engine::{Engine, EngineOptions, Family, Key, OpenError, Read},
@@ -98,7 +96,7 @@ pub fn entries<I: LogIo>(
 pub fn describe(entry: &LogEntry) -> String {
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => "a term begins".to_owned(),
-        EntryKind::Normal => match entry::Entry::decode(entry.data.clone()) {
+        EntryKind::Normal => match crate::state::decode_entry(entry.data.clone()) {
             Ok(decoded) => format!("{decoded:?}"),
             Err(error) => format!("unreadable: {error}"),
         },

@@ -2,6 +2,9 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use conclave_proto::conclave::raft::v1 as entry;
+use prost::Message;
+
 use super::*;
 use crate::{
     engine::{Batch, MetaKey},

@@ -130,13 +130,18 @@ impl<'b> Changes<'b> {
 
     /// Deletes the keys of the range that exist, or as many of them as make a piece.
     pub fn delete(&mut self, range: &KeyRange) -> Deleted {
+        self.delete_parts(range, std::iter::once(range.clone()))
+    }
+
+    /// As [`Changes::delete`], but scans only `parts`: ascending subranges that hold all existing keys of the range.
+    pub fn delete_parts(&mut self, range: &KeyRange, parts: impl Iterator<Item = KeyRange>) -> Deleted {
         let (doomed, rest) = match range.span() {
             Span::Empty => return Deleted::default(),
             Span::One(key) => {
                 let found = self.batch.get(&Key::Cur(key)).map(|bytes| (Bytes::copy_from_slice(key), bytes));
                 (found.into_iter().collect(), None)
             }
-            Span::List { from, to } => self.piece(range, from, to),
+            Span::List { .. } => self.piece(range, parts),
         };
         let kvs: Vec<KeyValue> = doomed.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
         count::deleted(self.batch, &kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>());
@@ -165,17 +170,24 @@ impl<'b> Changes<'b> {
     }
 
     /// The next keys of the range with what they hold, and what of the range lies behind them.
-    fn piece(&self, range: &KeyRange, from: &[u8], to: Option<&[u8]>) -> (Vec<(Bytes, Bytes)>, Option<KeyRange>) {
+    fn piece(
+        &self,
+        range: &KeyRange,
+        parts: impl Iterator<Item = KeyRange>,
+    ) -> (Vec<(Bytes, Bytes)>, Option<KeyRange>) {
         let mut doomed = Vec::new();
         let mut bytes = 0;
-        let mut current = self.batch.scan(Family::Cur, from, to);
-        while current.valid() {
-            if bytes >= DELETE_BYTES {
-                return (doomed, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
+        for part in parts {
+            let Span::List { from, to } = part.span() else { continue };
+            let mut current = self.batch.scan(Family::Cur, from, to);
+            while current.valid() {
+                if bytes >= DELETE_BYTES {
+                    return (doomed, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
+                }
+                bytes += current.key().len() + current.value().len() + DELETE_OVERHEAD;
+                doomed.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
+                current.next();
             }
-            bytes += current.key().len() + current.value().len() + DELETE_OVERHEAD;
-            doomed.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
-            current.next();
         }
         (doomed, None)
     }

@@ -17,7 +17,6 @@ use std::{
 };
 
 use conclave_proto::conclave::raft::v1 as entry;
-use prost::Message as _;
 
 use super::{
     Answer,
@@ -379,6 +378,6 @@ pub fn decode(log_entry: LogEntry) -> Committed {
         EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error)),
         EntryKind::ConfChange => unreadable("no version makes entries of its kind".to_owned()),
     };
-    let entry = data.map(|data| entry::Entry::decode(data).unwrap_or_else(|error| unreadable(error.to_string())));
+    let entry = data.map(|data| crate::state::decode_entry(data).unwrap_or_else(|error| unreadable(error.to_string())));
     Committed { index, term, entry, membership: kind != EntryKind::Normal }
 }

@@ -12,7 +12,13 @@
 //! first entry of the present term, and the door opens only once that entry is applied. Otherwise reads share a
 //! ReadIndex round, and wait for its index to be applied.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{Caller, command};
@@ -74,6 +80,8 @@ pub struct Handle {
     engine: Engine,
     log: ReadLog,
     limits: Limits,
+    /// The cluster has agreed on this program's feature level, which is never lowered.
+    at_newest_level: Arc<AtomicBool>,
 }
 
 impl Handle {
@@ -96,8 +104,18 @@ impl Handle {
             engine: engine.clone(),
             log,
             limits,
+            at_newest_level: Arc::default(),
         };
         Some((handle, carrier))
+    }
+
+    fn agreed_level(&self) -> u32 {
+        if self.at_newest_level.load(Relaxed) {
+            return state::LEVEL;
+        }
+        let level = self.agreed().level;
+        self.at_newest_level.store(level >= state::LEVEL, Relaxed);
+        level
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -125,7 +143,7 @@ impl Handle {
         idempotency: Bytes,
     ) -> Result<Answer, Error> {
         let level = encode::required_level(&command);
-        if level > 1 && level > version::cluster(&self.read_view().view).level {
+        if level > 1 && level > self.agreed_level() {
             return Err(Error::NotCapable);
         }
         self.check_quota(state::cost(&command)).await?;
@@ -174,6 +192,7 @@ impl Handle {
             entry.header.as_mut().expect("encode::entry makes a header").caller = Some(caller);
             size = entry.encoded_len();
         }
+        encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
         let began_ms = shared.coarse_ms();
         let waiting = self.mailbox.propose(size, urgency, self.deadline_ms(), |ticket| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");

@@ -19,11 +19,6 @@ pub enum StartError {
     #[error("data folder {path} holds {what} {found:x}, and {expected:x} was expected. It was not touched")]
     Unexpected { path: PathBuf, what: &'static str, found: u64, expected: u64 },
     #[error(
-        "requests of {max_request_bytes} bytes do not fit the segments of the raft log, which take requests of up to \
-         {fits} bytes: lower --max-request-bytes"
-    )]
-    RequestLimit { max_request_bytes: usize, fits: u64 },
-    #[error(
         "the cluster of this member agreed on feature level {agreed}, and this program understands levels up to {ours}. \
          Nothing was touched: start the version that the other members run, or a later one"
     )]
@@ -104,7 +99,7 @@ impl StartError {
                 (EXIT_IDENTITY, "unfinished")
             }
             Self::Level { .. } => (EXIT_IDENTITY, "newer-data"),
-            Self::NotInitial(_) | Self::Initial(_) | Self::SameUrls | Self::RequestLimit { .. } => (1, "configuration"),
+            Self::NotInitial(_) | Self::Initial(_) | Self::SameUrls => (1, "configuration"),
             Self::DataDir(_)
             | Self::Log(_)
             | Self::Engine(_)

@@ -100,6 +100,8 @@ pub struct NodeConfig {
     pub heartbeat_ms: u64,
     pub election_ms: u64,
     pub max_request_bytes: usize,
+    /// Limit on the key-values in the responses to one batch of writes.
+    pub max_reply_bytes: usize,
     /// Writes of clients under way at a time.
     pub max_writes: usize,
     /// How much the store may hold; none: whatever the disk takes.
@@ -141,6 +143,7 @@ impl NodeConfig {
             heartbeat_ms: 100,
             election_ms: 1_000,
             max_request_bytes: 1_572_864,
+            max_reply_bytes: 1 << 30,
             max_writes: MAX_IN_FLIGHT,
             quota_bytes: None,
             auto_compaction: None,
@@ -362,6 +365,7 @@ impl<V: Volume> Prepared<V> {
         let reader = log.reader();
         let start = recovery::fit(&recovered, |index| reader.term(index), facts(&state))?;
         let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
+        state.set_recipients(identity.recipients(config.max_reply_bytes));
         tracing::info!(
             target: "conclave",
             member = format_args!("{:x}", identity.member.0),
@@ -417,11 +421,6 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub fn open(config: NodeConfig) -> Result<Opening, StartError> {
-        // An entry lies within one segment, with its record's head and the segment's.
-        let fits = config.log_segment_bytes / 2;
-        if config.max_request_bytes as u64 > fits {
-            return Err(StartError::RequestLimit { max_request_bytes: config.max_request_bytes, fits });
-        }
         let folder = open_dir(&config)?;
         let opening = Opening::new(config, folder)?;
         if let Mounted::Member(dir) = &opening.folder {

@@ -25,6 +25,8 @@ pub(super) struct Versions {
     published: bool,
     publish_ms: u64,
     decide_ms: u64,
+    /// The level that was proposed last, until it is applied.
+    proposed_level: Option<u32>,
     /// Since when this leader waits for members that have not said anything.
     waits_since_ms: Option<u64>,
     downgrade_check_ms: u64,
@@ -40,6 +42,7 @@ impl Versions {
             published: false,
             publish_ms: 0,
             decide_ms: 0,
+            proposed_level: None,
             waits_since_ms: None,
             downgrade_check_ms,
             end_downgrade_ms: 0,
@@ -69,7 +72,9 @@ impl Versions {
 
     /// What this member proposes as leader.
     pub(super) fn decide(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
-        if now_ms < self.decide_ms {
+        // A new cluster agrees on its level first. Its version must follow without waiting for a retry.
+        let level_applied = self.proposed_level.take_if(|level| version::cluster(view).level >= *level).is_some();
+        if now_ms < self.decide_ms && !level_applied {
             return None;
         }
         let agreed = version::cluster(view);
@@ -92,7 +97,10 @@ impl Versions {
         self.decide_ms = now_ms + if decision.is_some() { RETRY_MS } else { LOOK_MS };
         Some(match decision? {
             Decision::Cluster(Version { major, minor, .. }) => Kind::ClusterVersion(ClusterVersion { major, minor }),
-            Decision::Level(level) => Kind::AgreedLevel(AgreedLevel { level }),
+            Decision::Level(level) => {
+                self.proposed_level = Some(level);
+                Kind::AgreedLevel(AgreedLevel { level })
+            }
             Decision::EndDowngrade => Kind::Downgrade(Downgrade::default()),
         })
     }

@@ -19,9 +19,8 @@ use crate::node::{Message, MessageKind};
 /// First bytes of a connection between members. No HTTP request begins with the first of them.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
 const HEAD: usize = 8;
-/// Largest payload. The largest entry is half a segment of the raft log, 32 MiB; the rest is room for what shares its
-/// frame.
-pub const MAX_FRAME: usize = 40 << 20;
+/// Largest payload: the largest entry, and the messages that may share its frame.
+pub const MAX_FRAME: usize = crate::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Largest hello. Its fields take less than 100 bytes; the rest is for addresses, of which an answer to a newcomer has
 /// those of all members.
 const MAX_HELLO: usize = 64 << 10;

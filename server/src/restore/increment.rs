@@ -20,14 +20,14 @@ use ring::digest::{Context, SHA256, digest};
 use crate::{
     node::unwrap_change,
     snapshot::ArchiveMeta,
-    state::{Committed, LEVEL, State},
+    state::{Committed, LEVEL, Recipients, State, decode_entry},
     types::{LogIndex, Revision, Term},
 };
 
 const MAGIC: &[u8; 8] = b"CNCLVINC";
 const VERSION: u32 = 1;
 /// Above two entries of the largest size.
-pub const MAX_INCREMENT_BYTES: u64 = 80 << 20;
+pub const MAX_INCREMENT_BYTES: u64 = 2 * crate::types::MAX_ENTRY_BYTES as u64 + (16 << 20);
 
 /// Why increments are not applied.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadI
 fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry) -> Result<Committed, BadIncrement> {
     let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
     let entry =
-        data.filter(|data| !data.is_empty()).map(Entry::decode).transpose().map_err(|_| BadIncrement::Damaged)?;
+        data.filter(|data| !data.is_empty()).map(decode_entry).transpose().map_err(|_| BadIncrement::Damaged)?;
     let is_understood = |entry: &Entry| {
         entry.header.as_ref().is_none_or(|header| header.required_level <= LEVEL)
             && entry.command.as_ref().is_some_and(|command| command.kind.is_some())
@@ -125,6 +125,7 @@ impl Increments {
     /// Applies them to the state of the archive, by the code that applied them first.
     pub(super) fn apply(&self, archive: &ArchiveMeta, state: &mut State) -> Result<(), BadIncrement> {
         state.set_watched(false);
+        state.set_recipients(Recipients::None);
         let revision = |state: &State| state.read_view().position.revision;
         self.read(archive, &mut |mut entries, ends_at| {
             while !entries.is_empty() {

@@ -343,11 +343,11 @@ fn what_is_too_new_is_refused() {
     bootstrap(&mut state);
     state.apply(vec![committed(1, put("k", "v", 0))]).unwrap();
     let mut batch = crate::engine::Batch::new(engine.view());
-    version::put_cluster(&mut batch, &Agreed { level: 2, ..Agreed::FIRST });
+    version::put_cluster(&mut batch, &Agreed { level: 99, ..Agreed::FIRST });
     engine.write(batch);
     fs::write(bench.path("newer"), archive_of(&State::open(engine)).1).unwrap();
     let error = run(&Restore { file: bench.path("newer"), ..bench.restore("data") }).unwrap_err();
-    assert!(error.to_string().contains("feature level 2"), "{error}");
+    assert!(error.to_string().contains("feature level 99"), "{error}");
     assert!(!bench.path("data").exists());
 }
 

@@ -52,6 +52,7 @@ pub(super) fn node_config(config: &Config) -> NodeConfig {
         heartbeat_ms: milliseconds(config.heartbeat),
         election_ms: milliseconds(config.election_timeout),
         max_request_bytes: config.max_request_bytes,
+        max_reply_bytes: config.limits.reply_bytes,
         max_writes: config.limits.writes,
         // A quota below none is none.
         quota_bytes: u64::try_from(config.quota_bytes).ok(),

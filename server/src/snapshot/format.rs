@@ -34,8 +34,8 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 /// A block takes no further record once its body has this size: what a damaged bit costs at most to find.
 pub(super) const BLOCK_TARGET: usize = 64 << 10;
 /// The largest body that is believed. A single record makes a block of its own; one of `log` holds a key and two values,
-/// each within the limit on requests, which a raft log segment bounds to less than 2 GiB together.
-pub(super) const MAX_BLOCK: usize = 1 << 30;
+/// each of which came in one log entry.
+pub(super) const MAX_BLOCK: usize = 2 * crate::types::MAX_ENTRY_BYTES + 2 * BLOCK_TARGET;
 /// Seven voters take 80 bytes.
 pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 

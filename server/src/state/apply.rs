@@ -14,7 +14,8 @@ use super::{
     membership,
     meta::{Mark, Settled},
     query::header,
-    requests::{self, Remembered, Told},
+    reply::{Recipients, ReplyBudget},
+    requests::{self, Fingerprint, Remembered, Slot, Told},
     work::{Limits, Work, Writer},
 };
 use crate::{
@@ -46,6 +47,7 @@ pub struct State {
     pub(super) prefixes: Arc<Prefixes>,
     pub(super) published: Published,
     watched: bool,
+    recipients: Recipients,
 }
 
 impl State {
@@ -71,13 +73,30 @@ impl State {
         let prefixes = Arc::new(Prefixes::read(&view));
         let (applied, position) = (settled.applied, settled.position);
         let published = Arc::new(ArcSwap::from_pointee(ReadView { applied, position, guarded, view }));
-        Self { engine, limits, settled, mark, installing: None, raised, guarded, prefixes, published, watched: true }
+        Self {
+            engine,
+            limits,
+            settled,
+            mark,
+            installing: None,
+            raised,
+            guarded,
+            prefixes,
+            published,
+            watched: true,
+            recipients: Recipients::All,
+        }
     }
 
     /// Whether anybody may want to be told of what is applied next. If not, [`Events::TooMany`](super::Events) stands for all
     /// changes: who comes to watch later reads them.
     pub fn set_watched(&mut self, watched: bool) {
         self.watched = watched;
+    }
+
+    /// Selects the entries whose responses carry key-values. It has no effect on the state.
+    pub fn set_recipients(&mut self, recipients: Recipients) {
+        self.recipients = recipients;
     }
 
     #[must_use]
@@ -197,7 +216,13 @@ impl State {
             let (header, command) = admit(index, entry)?;
             applied.request = header.request_id;
             let terms = Terms { proposed: Term(header.proposer_term), committed: term };
+            writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
             self.run(writer, &mut applied, &command, terms, &header, membership);
+            // After the outcome was remembered: the limit is this member's own and must not reach the state.
+            match writer.reply.take().map_or(Ok(0), ReplyBudget::finish) {
+                Ok(bytes) => writer.reply_bytes += bytes,
+                Err(error) => applied.reply = Err(error),
+            }
         } else if membership {
             let mut work = Work::begin(writer, &self.settled, index).of_raft(true);
             membership::leave(&mut work);
@@ -244,14 +269,15 @@ impl State {
             applied.reply = Err(error);
             return;
         }
-        if !idempotency_key.is_empty()
-            && mark.is_none()
-            && let Some(remembered) = requests::lookup(&writer.batch, idempotency_key)
-        {
-            applied.revision = remembered.revision;
-            applied.reply = retell(writer, &self.settled, remembered, command, terms);
-            return;
-        }
+        let free_key = match (!idempotency_key.is_empty()).then(|| requests::find(&writer.batch, header)) {
+            Some(Slot::Used(remembered)) => {
+                applied.revision = remembered.revision;
+                applied.reply = retell(writer, &self.settled, remembered, command, terms);
+                return;
+            }
+            Some(Slot::Free(key)) => Some(key),
+            None => None,
+        };
         // In front of the window: what is refused now may be done when it is asked for again.
         if let Err(error) = admission::refuse(self.raised, kind) {
             assert!(mark.is_none(), "an entry of which pieces were written was let in");
@@ -278,15 +304,15 @@ impl State {
         self.settled.position = done.position;
         applied.revision = done.position.revision;
         applied.effects = done.effects;
-        if !idempotency_key.is_empty() {
+        if let Some(key) = free_key {
             let remembered = Remembered {
                 index: applied.index,
                 revision: applied.revision,
-                checksum: requests::checksum(command),
+                fingerprint: Fingerprint::of(header, command),
                 result: applied.reply.as_ref().map(|_| Told::Whole(done.outcome)).map_err(|error| *error),
             };
             let keys = self.limits.window_keys;
-            self.settled.window.remember(&mut writer.batch, idempotency_key, &remembered, keys);
+            self.settled.window.remember(&mut writer.batch, &key, &remembered, keys);
         }
     }
 }
@@ -308,7 +334,7 @@ fn retell(
     command: &entry::Command,
     terms: Terms,
 ) -> Result<Reply, Error> {
-    if remembered.checksum != requests::checksum(command) {
+    if !remembered.is_for(command) {
         return Err(Error::IdempotencyKeyReused);
     }
     match remembered.result? {

@@ -8,7 +8,10 @@
 //! The rules are etcd's (its `server/auth/store.go`, `apply/auth.go`), and so is the order of the refusals: nobody, an old
 //! revision, no right. What is different is in `docs/etcd-compatibility.md`.
 
-use std::cell::OnceCell;
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeSet,
+};
 
 use conclave_proto::{
     conclave::raft::v1::{Caller, command::Kind},
@@ -114,7 +117,9 @@ pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_
     }
     let caller = caller.ok_or(Error::UserEmpty)?;
     let user = auth::user(read, &caller.user);
-    Judge { read, caller, user, status, reads: OnceCell::new(), writes: OnceCell::new() }.judge(request)
+    let is_root = user.as_ref().is_some_and(User::is_root);
+    let (reads, writes, checked_leases) = Default::default();
+    Judge { read, caller, user, is_root, status, reads, writes, checked_leases }.judge(request)
 }
 
 struct Judge<'a, R> {
@@ -122,10 +127,13 @@ struct Judge<'a, R> {
     caller: &'a Caller,
     /// None: there is no such user any more.
     user: Option<User>,
+    is_root: bool,
     status: Status,
     /// Made once, though a txn asks for each of its operations.
     reads: OnceCell<Rights>,
     writes: OnceCell<Rights>,
+    /// Leases that an earlier put of this request was checked for.
+    checked_leases: RefCell<BTreeSet<i64>>,
 }
 
 impl<R: Read> Judge<'_, R> {
@@ -161,7 +169,7 @@ impl<R: Read> Judge<'_, R> {
         match &self.user {
             None => Err(Error::UserNotFound),
             Some(user) if self.caller.auth_revision < user.since => Err(Error::AuthOldRevision),
-            Some(user) if user.is_root() => Ok(()),
+            Some(_) if self.is_root => Ok(()),
             Some(_) => Err(Error::PermissionDenied),
         }
     }
@@ -184,7 +192,7 @@ impl<R: Read> Judge<'_, R> {
 
     fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
         let user = self.present()?;
-        if user.is_root() || self.rights(user, access).cover(key, range_end) {
+        if self.is_root || self.rights(user, access).cover(key, range_end) {
             return Ok(());
         }
         Err(Error::PermissionDenied)
@@ -193,7 +201,7 @@ impl<R: Read> Judge<'_, R> {
     /// Whoever hangs a key on a lease could not revoke the lease if another key on it were not his to write.
     fn put(&self, r: &pb::PutRequest) -> Decision {
         self.range(&r.key, &[], Access::Write)?;
-        if r.lease != 0 {
+        if r.lease != 0 && self.checked_leases.borrow_mut().insert(r.lease) {
             self.lease(LeaseId(r.lease), Access::Write)?;
         }
         if r.prev_kv && !mutants::is(Mutant::PrevKvUnasked) { self.range(&r.key, &[], Access::Read) } else { Ok(()) }

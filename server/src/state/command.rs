@@ -181,22 +181,17 @@ pub(super) fn put(work: &mut Work<'_>, r: &pb::PutRequest) -> pb::PutResponse {
         } else {
             work.put(&r.key, &r.value, LeaseId(r.lease))
         };
-        prev_kv = before.filter(|_| r.prev_kv);
+        prev_kv = before.filter(|kv| r.prev_kv && work.reply_admits(kv));
     }
     work.end_op();
     pb::PutResponse { header: header(work.at().revision), prev_kv }
 }
 
 pub(super) fn delete_range(work: &mut Work<'_>, r: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-    let mut prev_kvs = Vec::new();
-    let deleted = if work.begin_op() {
-        work.delete(&KeyRange::parse(&r.key, &r.range_end), |kv| {
-            if r.prev_kv {
-                prev_kvs.push(kv);
-            }
-        })
+    let (deleted, prev_kvs) = if work.begin_op() {
+        work.delete(&KeyRange::parse(&r.key, &r.range_end), r.prev_kv)
     } else {
-        work.was_deleted()
+        (work.was_deleted(), Vec::new())
     };
     work.end_op();
     let deleted = i64::try_from(deleted).expect("fewer keys than an i64 can count");

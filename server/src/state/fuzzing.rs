@@ -1,22 +1,17 @@
 //! Entries of the log, whatever they hold: a member that cannot go on takes all others with it, for they have the same log.
 
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb as pb,
-};
-use prost::Message as _;
+use conclave_proto::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 
-use super::{Committed, State, changes_membership, check_delete_range, check_nesting, check_put, check_txn, hash};
+use super::{
+    Committed, MAX_TXN_DEPTH, Recipients, State, changes_membership, check_delete_range, check_nesting, check_put,
+    check_txn, decode_entry, hash, work::Limits,
+};
 use crate::{
     engine::Engine,
     members::{Configuration, Joined, Member},
     types::{LogIndex, MemberId, Term},
 };
 
-/// Defaults of the flags for transactions.
-const MAX_OPS: usize = 128;
-const MAX_ALL_OPS: usize = 10_000;
-const MAX_DEPTH: usize = 8;
 const TERM: Term = Term(1);
 
 /// Entries, each behind its length in two bytes.
@@ -25,7 +20,7 @@ pub(crate) fn commands(mut input: &[u8]) {
     while let Some((length, rest)) = input.split_first_chunk() {
         let (bytes, rest) = rest.split_at(rest.len().min(usize::from(u16::from_le_bytes(*length))));
         input = rest;
-        if let Ok(entry) = entry::Entry::decode(bytes)
+        if let Ok(entry) = decode_entry(bytes.to_vec().into())
             && let Some(kind) = entry.command.as_ref().and_then(|command| command.kind.as_ref())
             && may_come(kind)
         {
@@ -33,10 +28,15 @@ pub(crate) fn commands(mut input: &[u8]) {
             entries.push(Committed { index, term: TERM, membership: changes_membership(kind), entry: Some(entry) });
         }
     }
-    let (mut one_by_one, mut at_once) = (fresh(), fresh());
+    let (mut one_by_one, mut at_once) = (fresh(Limits::default()), fresh(Limits::default()));
     let steps = entries.iter().map_while(|entry| one_by_one.apply(vec![entry.clone()]).ok()).flatten();
     let steps: Vec<_> = steps.map(|done| (done.reply, done.revision)).collect();
     entries.truncate(steps.len());
+    // A member that builds no responses and writes each operation separately reaches the same state.
+    let mut follower = fresh(Limits { batch_bytes: 1, events_bytes: 1, ..Limits::default() });
+    follower.set_recipients(Recipients::None);
+    follower.apply(entries.clone()).expect("each was applied before");
+    assert_eq!(hash(&follower.published()), hash(&one_by_one.published()));
     let all = at_once.apply(entries).expect("each was applied before");
     assert_eq!(all.into_iter().map(|done| (done.reply, done.revision)).collect::<Vec<_>>(), steps);
     assert_eq!(hash(&at_once.published()), hash(&one_by_one.published()));
@@ -44,8 +44,8 @@ pub(crate) fn commands(mut input: &[u8]) {
     assert_eq!(opened.settled, one_by_one.settled);
 }
 
-fn fresh() -> State {
-    let mut state = State::open(Engine::memory());
+fn fresh(limits: Limits) -> State {
+    let mut state = State::open_with(Engine::memory(), limits);
     let member = |id| Member {
         id: MemberId(id),
         name: String::new(),
@@ -59,9 +59,9 @@ fn fresh() -> State {
     state
 }
 
-/// What every member refuses before it proposes anything.
+/// Whether some member could propose the command, with any flags and in any version.
 fn may_come(kind: &Kind) -> bool {
-    let txn = |txn: &pb::TxnRequest| check_txn(txn, MAX_OPS).and(check_nesting(txn, MAX_ALL_OPS, MAX_DEPTH));
+    let txn = |txn: &pb::TxnRequest| check_txn(txn, usize::MAX).and(check_nesting(txn, usize::MAX, MAX_TXN_DEPTH + 1));
     match kind {
         Kind::Put(put) => check_put(put).is_ok(),
         Kind::DeleteRange(delete) => check_delete_range(delete).is_ok(),

@@ -4,10 +4,7 @@
 //! The order of the checks is etcd's (`api/v3rpc/key.go`): of two mistakes in one request, a client must be told the
 //! same one.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{
@@ -16,6 +13,7 @@ use conclave_proto::etcdserverpb::{
     request_op::Request,
 };
 
+use super::spans::Spans;
 use crate::error::Error;
 
 /// The longest idempotency key that is remembered. A key is an id, not a document; with [`super::WINDOW_KEYS`] it bounds
@@ -165,67 +163,4 @@ fn written(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
         }
     }
     Ok(all)
-}
-
-/// A set of keys as disjoint half-open spans: start to end, or to the end of all keys. Looking up one key costs one step
-/// however many deletes a request holds, so that a request full of nested deletes and puts cannot keep a thread busy.
-#[derive(Default)]
-pub(super) struct Spans(BTreeMap<Vec<u8>, End>);
-
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
-    Before(Vec<u8>),
-    Open,
-}
-
-impl Spans {
-    /// `range_end` empty: the one key. An end at or before the key covers nothing, `"\0"` included (see [`written`]).
-    fn insert_range(&mut self, key: &[u8], range_end: &[u8]) {
-        if range_end.is_empty() {
-            self.insert(key.to_vec(), End::Before([key, &[0]].concat()));
-        } else if key < range_end {
-            self.insert(key.to_vec(), End::Before(range_end.to_vec()));
-        }
-    }
-
-    /// The same, but with `range_end` `"\0"` as what it means: to the end of all keys.
-    pub(super) fn insert_open_range(&mut self, key: &[u8], range_end: &[u8]) {
-        if range_end == b"\0" {
-            self.insert(key.to_vec(), End::Open);
-        } else {
-            self.insert_range(key, range_end);
-        }
-    }
-
-    fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
-        loop {
-            let below = match &to {
-                End::Before(to) => self.0.range(..=to.clone()).next_back(),
-                End::Open => self.0.last_key_value(),
-            };
-            let touching = below.filter(|(_, end)| match end {
-                End::Before(end) => *end >= from,
-                End::Open => true,
-            });
-            let Some(start) = touching.map(|(start, _)| start.clone()) else { break };
-            let end = self.0.remove(&start).expect("it was just found");
-            from = from.min(start);
-            to = to.max(end);
-        }
-        self.0.insert(from, to);
-    }
-
-    fn merge(&mut self, other: Self) {
-        for (from, to) in other.0 {
-            self.insert(from, to);
-        }
-    }
-
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
-        let below = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        below.is_some_and(|(_, end)| match end {
-            End::Before(end) => key < end.as_slice(),
-            End::Open => true,
-        })
-    }
 }

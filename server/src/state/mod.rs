@@ -24,7 +24,7 @@
 //!   is computed here; raft is told afterwards and must come to the same (script `members`; assert in `node`).
 //! - A state is exchanged for an archive's as a whole, or the store says that it holds a part of one (`install`).
 //! - Nothing held in memory grows with the state: a batch is bounded, and so are the events of one revision. Replies
-//!   hold what the client asked for, as large as that is.
+//!   carry key-values only on the member that the client waits on, and only up to that member's limit (`reply`).
 //!
 //! *Life of an entry*
 //! 1. `apply` skips what was applied, refuses a hole, a level above ours and a command that we do not know: it stops
@@ -54,6 +54,7 @@ mod apply;
 mod authorize;
 mod command;
 mod compare;
+mod decode;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 mod guard;
@@ -63,7 +64,9 @@ mod membership;
 mod meta;
 mod query;
 mod refound;
+mod reply;
 mod requests;
+mod spans;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -80,6 +83,7 @@ pub use agree::check_downgrade;
 pub use apply::State;
 pub use authorize::{Decision, Request, authorize};
 pub use command::numbered;
+pub use decode::{MAX_TXN_DEPTH, decode_entry};
 pub use guard::{
     IDEMPOTENCY_KEY_MAX_BYTES, check_delete_range, check_idempotency_key, check_nesting, check_put, check_range,
     check_range_stream, check_txn,
@@ -89,7 +93,8 @@ pub use install::Point;
 pub use membership::changes_membership;
 pub use query::{behind, header, query, range_reply};
 pub use refound::{Fate, Founding, fate, level_of};
-pub use requests::WINDOW_KEYS;
+pub use reply::Recipients;
+pub use requests::{SHA256_LEVEL, WINDOW_KEYS, lease_id_for};
 pub use txn::{is_read_only, is_serializable, read_txn};
 
 use crate::{
@@ -102,7 +107,7 @@ use crate::{
 };
 
 /// The highest feature level this program understands.
-pub const LEVEL: u32 = 1;
+pub const LEVEL: u32 = 2;
 
 /// One committed entry, decoded.
 #[derive(Clone, Debug)]

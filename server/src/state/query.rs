@@ -60,14 +60,14 @@ pub fn header(revision: Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.0, ..Default::default() })
 }
 
-/// The whole reply to a query, in memory. For txns, and for replies that are known to be small.
+/// The whole reply to a query, in memory. For replies that are known to be small.
 pub fn range_reply(read: &impl Read, at: Position, query: &Query) -> Result<pb::RangeResponse, Error> {
     let mut kvs = Vec::new();
     let summary = mvcc::range(read, at, query, &mut |version| kvs.push(key_value(version)))?;
     Ok(pb::RangeResponse { header: header(at.revision), kvs, more: summary.more, count: summary.count })
 }
 
-fn key_value(version: VersionRef<'_>) -> KeyValue {
+pub(super) fn key_value(version: VersionRef<'_>) -> KeyValue {
     KeyValue {
         key: Bytes::copy_from_slice(version.key),
         create_revision: version.create.0,

@@ -3,25 +3,33 @@
 //! The window holds the last [`WINDOW_KEYS`] keys, whatever their age in time: a clock would not be deterministic. The
 //! oldest goes when a new one comes, in the same batch. A repeat does not make a key younger.
 //!
-//! A key stands for one request. What is remembered of the request is a checksum over its bytes, so that a key that is
-//! used for another request by mistake is refused rather than answered with a stranger's outcome.
+//! A key stands for one request, which is recognised by its [`Fingerprint`]. Another request with the same key is refused.
 //!
-//! Values, version 1. By key: varints of applied index, revision and checksum, then a byte that says what follows: 0 an
-//! outcome as in `meta`, 1 the text of an error (texts are the wire's and never change), 2 the first branch of an
-//! outcome that was too long to keep. By age: the key.
+//! The first user of a key is stored under the key itself, so that a retry is still recognised after authentication was
+//! turned on or off. Other users of the same key are stored under a hash of their name and the key.
+//!
+//! `docs/disk-format.md` describes the values.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use conclave_proto::conclave::raft::v1 as entry;
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
+};
 use prost::{
     Message,
     encoding::{decode_varint, encode_varint},
 };
+use ring::digest::{SHA256, digest};
 
-use super::meta::{Outcome, after_version};
+use super::{
+    compare::branch,
+    meta::{Outcome, after_version},
+};
 use crate::{
     engine::{self, Batch, Key, Read},
     error::Error,
-    types::{LogIndex, Revision},
+    mutants::{self, Mutant},
+    types::{LeaseId, LogIndex, Revision},
 };
 
 /// Keys remembered. At the put rate of one busy client (about 10,000 a second) this is six seconds, longer than a
@@ -33,7 +41,12 @@ pub const WINDOW_KEYS: u64 = 65_536;
 /// operations, ten times what `--max-txn-ops` allows on one level.
 const OUTCOME_MAX_BYTES: usize = 4_096;
 
+/// Entries that require this feature level are remembered by SHA-256. Older members must store the same bytes for all
+/// other entries, so those keep CRC32C.
+pub const SHA256_LEVEL: u32 = 2;
+
 const VERSION: u8 = 1;
+const VERSION_SHA256: u8 = 2;
 const OUTCOME: u8 = 0;
 const ERROR: u8 = 1;
 const LONG: u8 = 2;
@@ -50,7 +63,7 @@ pub(super) struct Remembered {
     pub(super) index: LogIndex,
     /// The revision that the answer told.
     pub(super) revision: Revision,
-    pub(super) checksum: u32,
+    pub(super) fingerprint: Fingerprint,
     pub(super) result: Result<Told, Error>,
 }
 
@@ -61,7 +74,120 @@ pub(super) enum Told {
     Long(bool),
 }
 
-/// Recognises a request that comes again. Not against malice: a client only ever meets its own keys.
+type Hash = [u8; 32];
+
+/// Identifies the request that was made under a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Fingerprint {
+    /// Feature level 1. A client can choose two requests with the same checksum.
+    Crc32c(u32),
+    /// Hashes of the command and, if it had one, of its user's name.
+    Sha256 { command: Hash, user: Option<Hash> },
+}
+
+impl Fingerprint {
+    pub(super) fn of(header: &entry::Header, command: &entry::Command) -> Self {
+        if header.required_level < SHA256_LEVEL || mutants::is(Mutant::WeakFingerprint) {
+            return Self::Crc32c(checksum(command));
+        }
+        let user = header.caller.as_ref().map(|caller| sha256(caller.user.as_bytes()));
+        Self::Sha256 { command: sha256(&command.encode_to_vec()), user }
+    }
+
+    fn matches(&self, command: &entry::Command) -> bool {
+        match self {
+            Self::Crc32c(stored) => *stored == checksum(command),
+            Self::Sha256 { command: stored, .. } => *stored == sha256(&command.encode_to_vec()),
+        }
+    }
+
+    fn belongs_to_other_than(&self, caller: &entry::Caller) -> bool {
+        matches!(self, Self::Sha256 { user: Some(user), .. } if *user != sha256(caller.user.as_bytes()))
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Crc32c(checksum) => encode_varint(u64::from(*checksum), out),
+            Self::Sha256 { command, user } => {
+                out.put_slice(command);
+                out.put_u8(u8::from(user.is_some()));
+                out.put_slice(user.as_slice().as_flattened());
+            }
+        }
+    }
+
+    fn decode(version: u8, rest: &mut Bytes) -> Option<Self> {
+        let hash = |rest: &mut Bytes| {
+            let mut hash = Hash::default();
+            rest.try_copy_to_slice(&mut hash).ok().map(|()| hash)
+        };
+        match version {
+            VERSION => Some(Self::Crc32c(u32::try_from(decode_varint(rest).ok()?).ok()?)),
+            VERSION_SHA256 => {
+                let command = hash(rest)?;
+                let user = match rest.try_get_u8().ok()? {
+                    0 => None,
+                    1 => Some(hash(rest)?),
+                    _ => return None,
+                };
+                Some(Self::Sha256 { command, user })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn sha256(bytes: &[u8]) -> Hash {
+    digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+fn scoped_key(user: &str, key: &[u8]) -> Hash {
+    sha256(&[&(user.len() as u64).to_le_bytes()[..], user.as_bytes(), key].concat())
+}
+
+/// The ID for a lease grant that has an idempotency key and names no ID. A retry through any member gets the same ID, and
+/// is therefore the same command.
+#[must_use]
+pub fn lease_id_for(caller: Option<&entry::Caller>, idempotency_key: &[u8]) -> LeaseId {
+    let hash = scoped_key(caller.map_or("", |caller| &caller.user), idempotency_key);
+    LeaseId(((&hash[..]).get_i64() & i64::MAX).max(1))
+}
+
+/// The result of looking up an entry's idempotency key.
+pub(super) enum Slot {
+    Used(Remembered),
+    /// The outcome is to be stored under this key.
+    Free(Bytes),
+}
+
+pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
+    let key = &header.idempotency_key;
+    let shared = lookup(read, key);
+    if let Some(caller) = &header.caller {
+        let scoped = scoped_key(&caller.user, key);
+        // At level 1 a record under these bytes is a client's own key, which older members would not find here.
+        let own = lookup(read, &scoped).filter(|_| crate::version::cluster(read).level >= SHA256_LEVEL);
+        if let Some(remembered) = own {
+            return Slot::Used(remembered);
+        }
+        if shared.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
+            return Slot::Free(Bytes::copy_from_slice(&scoped));
+        }
+    }
+    shared.map_or_else(|| Slot::Free(key.clone()), Slot::Used)
+}
+
+/// The number of deletes that a transaction executes along `path`; None if the path ends too early.
+fn count_deletes(txn: &pb::TxnRequest, path: &mut std::slice::Iter<'_, bool>) -> Option<usize> {
+    let ops = branch(txn, *path.next()?).iter();
+    ops.map(|op| match &op.request {
+        Some(Request::RequestDeleteRange(_)) => Some(1),
+        Some(Request::RequestTxn(nested)) => count_deletes(nested, path),
+        _ => Some(0),
+    })
+    .sum()
+}
+
 pub(super) fn checksum(command: &entry::Command) -> u32 {
     crc32c::crc32c(&command.encode_to_vec())
 }
@@ -94,12 +220,29 @@ impl Window {
 }
 
 impl Remembered {
+    /// Whether this is the outcome of `command`. The shape is checked too, because checksums can collide.
+    pub(super) fn is_for(&self, command: &entry::Command) -> bool {
+        let fits = match (&self.result, &command.kind) {
+            (Err(_), _) => true,
+            (Ok(Told::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
+            (Ok(Told::Whole(outcome)), Some(Kind::Txn(txn))) => {
+                let mut path = outcome.path.iter();
+                count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
+            }
+            (Ok(Told::Whole(outcome)), kind) => {
+                outcome.path.is_empty()
+                    && outcome.deleted.len() == usize::from(matches!(kind, Some(Kind::DeleteRange(_))))
+            }
+        };
+        fits && self.fingerprint.matches(command)
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(VERSION);
+        out.put_u8(if matches!(self.fingerprint, Fingerprint::Crc32c(_)) { VERSION } else { VERSION_SHA256 });
         encode_varint(self.index.0, &mut out);
         encode_varint(u64::try_from(self.revision.0).expect("revisions are not negative"), &mut out);
-        encode_varint(u64::from(self.checksum), &mut out);
+        self.fingerprint.encode(&mut out);
         match &self.result {
             Ok(Told::Whole(outcome)) => {
                 let mut body = BytesMut::new();
@@ -121,10 +264,11 @@ impl Remembered {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        let mut rest = after_version(value)?;
+        let mut rest = value.clone();
+        let version = rest.try_get_u8().ok()?;
         let mut number = || decode_varint(&mut rest).ok();
         let (index, revision) = (LogIndex(number()?), Revision(i64::try_from(number()?).ok()?));
-        let checksum = u32::try_from(number()?).ok()?;
+        let fingerprint = Fingerprint::decode(version, &mut rest)?;
         let result = match rest.try_get_u8().ok()? {
             OUTCOME => Ok(Told::Whole(Outcome::decode(&mut rest)?)),
             LONG => Ok(Told::Long(rest.try_get_u8().ok()? == 1)),
@@ -134,7 +278,7 @@ impl Remembered {
             }
             _ => return None,
         };
-        rest.is_empty().then_some(Self { index, revision, checksum, result })
+        rest.is_empty().then_some(Self { index, revision, fingerprint, result })
     }
 }
 

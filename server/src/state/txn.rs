@@ -11,8 +11,9 @@ use conclave_proto::etcdserverpb::{self as pb, request_op::Request, response_op:
 use super::{
     command,
     compare::{self, branch},
-    guard::Spans,
-    query::{header, query, range_reply},
+    query::{header, query},
+    reply::ReplyBudget,
+    spans::Spans,
     work::Work,
 };
 use crate::{
@@ -37,7 +38,15 @@ pub fn is_serializable(r: &pb::TxnRequest) -> bool {
 }
 
 /// Answers a txn that [`is_read_only`]. What its other branch would read is neither refused nor lost to a compaction.
-pub fn read_txn(published: &Published, view: &ReadView, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+///
+/// # Errors
+/// Those of its ranges, and `TxnReplyTooLarge` if their key-values would take more than `max_bytes`.
+pub fn read_txn(
+    published: &Published,
+    view: &ReadView,
+    r: &pb::TxnRequest,
+    max_bytes: usize,
+) -> Result<pb::TxnResponse, Error> {
     let path = compare::path(&view.view, view.position, r);
     check(&view.view, view.position, r, &path)?;
     let succeeded = path[0];
@@ -50,8 +59,9 @@ pub fn read_txn(published: &Published, view: &ReadView, r: &pb::TxnRequest) -> R
     // History must outlast the read of the oldest revision; then it has outlasted the others.
     let oldest = ranges().map(|range| range.revision).filter(|revision| *revision > 0).min();
     mvcc::read_past(published, view, Revision(oldest.unwrap_or(0)), |view| {
+        let mut budget = ReplyBudget::new(max_bytes);
         let replies = ranges().map(|range| {
-            let reply = range_reply(&view.view, view.position, &query(range)?)?;
+            let reply = budget.range(&view.view, view.position, range)?.ok_or(Error::TxnReplyTooLarge)?;
             Ok(pb::ResponseOp { response: Some(Response::ResponseRange(reply)) })
         });
         let responses = replies.collect::<Result<Vec<_>, Error>>()?;
@@ -93,14 +103,9 @@ fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> 
 }
 
 fn range(work: &mut Work<'_>, r: &pb::RangeRequest) -> pb::RangeResponse {
-    let reply = if work.begin_op() {
-        let query = query(r).expect("options were checked before the first write");
-        range_reply(work.read(), work.at(), &query).expect("the revision was checked before the first write")
-    } else {
-        pb::RangeResponse { header: header(work.at().revision), ..Default::default() }
-    };
+    let reply = if work.begin_op() { work.range(r) } else { None };
     work.end_op();
-    reply
+    reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.at().revision), ..Default::default() })
 }
 
 /// What can fail in the branches that were chosen, in the order of the operations; on the state before the txn. Gives what will be put.

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
+use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::{
     Effects, Events, LeaseEffect, Reconfigured,
     meta::{Mark, Outcome, Settled},
+    reply::ReplyBudget,
+    spans::Spans,
 };
 use crate::{
     auth::Issued,
@@ -19,6 +21,9 @@ use crate::{
     quotas::Prefixes,
     types::{LeaseId, LogIndex, Revision, Sub},
 };
+
+/// Once one call to apply holds this much in events, watchers read those of its later entries from the change log.
+const MAX_CALL_EVENT_BYTES: usize = 32 << 20;
 
 /// How much may be held at once. Only tests choose other values than the default.
 #[derive(Clone, Copy, Debug)]
@@ -58,12 +63,29 @@ pub(super) struct Writer {
     digest: u32,
     /// Those that have a quota, as of the last entry.
     pub(super) prefixes: Arc<Prefixes>,
+    /// For the response to the current entry. None: no client of this member waits for it.
+    pub(super) reply: Option<ReplyBudget>,
+    /// Held by the responses to the earlier entries of this call to apply.
+    pub(super) reply_bytes: usize,
+    /// Held by the events of those entries.
+    event_bytes: usize,
 }
 
 impl Writer {
     /// `view` is the newest one. `watched`: somebody may want to be told of changes.
     pub(super) fn new(engine: Engine, view: View, limits: Limits, watched: bool, prefixes: Arc<Prefixes>) -> Self {
-        Self { batch: Batch::new(view.clone()), engine, view, limits, watched, digest: 0, prefixes }
+        Self {
+            batch: Batch::new(view.clone()),
+            engine,
+            view,
+            limits,
+            watched,
+            digest: 0,
+            prefixes,
+            reply: None,
+            reply_bytes: 0,
+            event_bytes: 0,
+        }
     }
 
     /// Of all that was filled in so far.
@@ -120,6 +142,8 @@ pub(super) struct Work<'w> {
     op: u64,
     from: u64,
     deletes: usize,
+    /// Ranges that this entry has emptied. Later deletes skip them instead of stepping over their tombstones again.
+    emptied: Spans,
     in_pieces: bool,
     pub(super) outcome: Outcome,
     events: Gathered,
@@ -135,7 +159,7 @@ pub(super) struct Work<'w> {
 impl<'w> Work<'w> {
     /// An entry that is applied for the first time.
     pub(super) fn begin(writer: &'w mut Writer, settled: &'w Settled, index: LogIndex) -> Self {
-        let events = Gathered::for_whom(writer.watched);
+        let events = Gathered::for_whom(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
         Self {
             writer,
             settled,
@@ -145,6 +169,7 @@ impl<'w> Work<'w> {
             op: 0,
             from: 0,
             deletes: 0,
+            emptied: Spans::default(),
             in_pieces: false,
             outcome: Outcome::default(),
             events,
@@ -242,10 +267,23 @@ impl<'w> Work<'w> {
         self.op += 1;
     }
 
+    /// Whether a key-value goes into the response; charges it if so.
+    pub(super) fn reply_admits(&mut self, kv: &KeyValue) -> bool {
+        self.writer.reply.as_mut().is_some_and(|budget| budget.charge(size(kv)))
+    }
+
+    /// Reads a range for the response. None: no client waits for it, or it is over its budget.
+    pub(super) fn range(&mut self, r: &pb::RangeRequest) -> Option<pb::RangeResponse> {
+        let at = self.at();
+        let reply = self.writer.reply.as_mut()?.range(&self.writer.batch, at, r);
+        reply.expect("options and revision were checked before the first write")
+    }
+
     /// Puts, and moves the key from its old lease to the new one. Returns what it replaced.
     pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
         let before = changes.put(key, value, lease);
+        self.emptied.remove(key);
         self.sub = changes.made();
         self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.writer.prefixes.changed(
@@ -266,16 +304,21 @@ impl<'w> Work<'w> {
         before
     }
 
-    /// One delete operation: all keys of the range, with the count kept in the outcome. `each` sees what is deleted.
-    pub(super) fn delete(&mut self, range: &KeyRange, mut each: impl FnMut(KeyValue)) -> u64 {
+    /// One delete operation: all keys of the range, with the count kept in the outcome. Returns the count, and with
+    /// `prev_kv` the deleted key-values that the response has a budget for.
+    pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> (u64, Vec<KeyValue>) {
+        let mut prev_kvs = Vec::new();
         self.count_delete();
         let mut step = self.delete_step(range);
         loop {
             let count = self.outcome.deleted.last_mut().expect("this delete is counted");
             *count += step.kvs.len() as u64;
             let so_far = *count;
-            step.kvs.into_iter().for_each(&mut each);
-            let Some(rest) = step.rest else { return so_far };
+            prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.reply_admits(kv)));
+            let Some(rest) = step.rest else {
+                self.emptied.insert_list(range);
+                return (so_far, prev_kvs);
+            };
             self.cut_if_full();
             step = self.delete_step(&rest);
         }
@@ -299,7 +342,7 @@ impl<'w> Work<'w> {
     /// Deletes keys of the range as far as one step goes, and takes them off their leases.
     fn delete_step(&mut self, range: &KeyRange) -> Deleted {
         let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
-        let step = changes.delete(range);
+        let step = changes.delete_parts(range, self.emptied.gaps(range));
         self.sub = changes.made();
         self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.detach(&step.kvs);
@@ -358,6 +401,9 @@ impl<'w> Work<'w> {
     pub(super) fn finish(self) -> Done {
         if self.in_pieces {
             self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
+        }
+        if let Gathered::Held { bytes, .. } = self.events {
+            self.writer.event_bytes += bytes;
         }
         let position = Position { compacted: self.compacted.unwrap_or(self.settled.position.compacted), ..self.at() };
         let effects = Effects {

@@ -18,7 +18,11 @@ pub enum Decision {
 #[must_use]
 pub fn decide(agreed: &Agreed, parties: &[(bool, Option<Able>)]) -> Option<Decision> {
     let lowest = parties.iter().map(|(_, able)| able.map(|able| able.serves)).min().flatten();
-    let levels = parties.iter().filter(|(votes, _)| *votes).map(|(_, able)| able.map_or(1, |able| able.level));
+    // A learner that runs an older version would stop at the first entry of a higher level. One that never started is ignored.
+    let levels = parties
+        .iter()
+        .filter(|(votes, able)| *votes || able.is_some())
+        .map(|(_, able)| able.map_or(1, |able| able.level));
     let level = levels.min().unwrap_or(1);
     if level > agreed.level {
         return Some(Decision::Level(level));

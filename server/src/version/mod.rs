@@ -2,7 +2,7 @@
 //!
 //! Three values that never mix:
 //! - *the level* is Conclave's own: a number that rises when the log or the state learns something new. Each member
-//!   publishes the highest one that it understands; the leader agrees on the least of the voters', and nothing that needs a
+//!   publishes the highest one that it understands; the leader agrees on the lowest of them, and nothing that needs a
 //!   higher one is proposed. A member below the agreed level does not start, since it would stop at the first entry that it
 //!   does not understand.
 //! - *the cluster version* is etcd's, on the wire: major and minor of the lowest version of etcd that a member serves.

@@ -69,7 +69,8 @@ fn levels() {
     let all =
         |levels: &[(bool, u32)]| levels.iter().map(|(votes, level)| (*votes, able(*level, ETCD))).collect::<Vec<_>>();
     assert_eq!(decide(&agreed(1), &all(&[(true, 2), (true, 3)])), Some(Decision::Level(2)));
-    assert_eq!(decide(&agreed(1), &all(&[(true, 2), (false, 1)])), Some(Decision::Level(2)), "a learner does not vote");
+    assert_eq!(decide(&agreed(1), &all(&[(true, 2), (false, 1)])), None, "learners are upgraded too");
+    assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (false, None)]), Some(Decision::Level(2)));
     assert_eq!(decide(&agreed(2), &all(&[(true, 2), (true, 3)])), None);
     assert_eq!(decide(&agreed(3), &all(&[(true, 2), (true, 3)])), None, "it never falls");
     assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (true, None)]), None, "who has not said is of level 1");

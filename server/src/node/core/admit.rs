@@ -9,18 +9,16 @@
 
 use crate::{
     node::{
-        log::{EntryKind, LogEntry, LogOptions},
+        log::{EntryKind, LogEntry},
         message::{Message, MessageKind},
     },
-    types::{LogIndex, MemberId, Term},
+    types::{LogIndex, MAX_ENTRY_BYTES, MemberId, Term},
 };
 
 /// No index or term comes near, and sums of two do not overflow.
 const NUMBER_END: u64 = 1 << 62;
 /// Contexts of ReadIndex rounds have 24 bytes; more is allowed so that a later version may say more.
 const MAX_CONTEXT: usize = 64;
-/// An entry lies within one segment of the log, and a start refuses settings under which a request would not.
-const MAX_ENTRY_BYTES: usize = (LogOptions::SEGMENT_BYTES / 2) as usize;
 /// ReadIndex rounds that a leader has under way. Each member has one, and begins another one when half a second went by
 /// without an answer; a leader without its quorum steps down within an election timeout.
 const MAX_ROUNDS: usize = 1_024;

@@ -18,7 +18,7 @@ use crate::types::{LogIndex, Term};
 
 pub(super) const HEADER: usize = 44;
 /// In front of each entry's bytes.
-const ENTRY_HEADER: usize = 16;
+pub(super) const ENTRY_HEADER: usize = 16;
 
 /// No index, term, counter or length in a log comes near it, so that what follows from one is a number too. Where one does,
 /// the checksum is good and the rest is not ours.

@@ -82,6 +82,26 @@ impl<I: LogIo> Spares<I> {
         Ok(self.whole.pop_front().expect("the loop above ended"))
     }
 
+    /// As [`Spares::take`], extended to `size` bytes if that is more than the usual size.
+    pub(super) fn take_sized(&mut self, size: u64) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
+        let file = self.take()?;
+        let mut filled = self.size;
+        while filled < size {
+            let zeros = vec![0; usize::try_from(CHUNK.min(size - filled)).expect("a chunk fits memory")];
+            let written = self.io.write_at(&file.file, filled, &zeros);
+            match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
+                Ok(()) => filled += zeros.len() as u64,
+                Err(failed) if failed.is_full() && self.io.make_room() => {}
+                Err(failed) => return Err(failed),
+            }
+        }
+        if size > self.size {
+            // The length must be durable before a header states it: recovery ignores a header that exceeds its file.
+            self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
+        }
+        Ok(file)
+    }
+
     fn fill(&mut self) -> Result<(), LogFailed> {
         let (file, filled) = match self.partial.take() {
             Some(partial) => partial,

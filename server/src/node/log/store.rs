@@ -22,7 +22,8 @@ use crate::{
 /// How a log is opened.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// Bytes of a segment file, its head included. Takes effect from the next segment on.
+    /// Bytes of a segment file, its head included. Takes effect from the next segment on. A larger entry gets a segment of
+    /// its own size.
     pub segment_bytes: u64,
     /// Random number of this member's data folder; files with another one are refused.
     pub log_id: u64,
@@ -133,7 +134,7 @@ impl<I: LogIo> LogStore<I> {
         store.write_again()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
         if store.room() < record::OPENED_LEN {
-            store.roll()?;
+            store.roll(record::OPENED_LEN)?;
         }
         let (meta, epoch) = (store.meta(store.last().next(), store.last_term()), store.hard.now().epoch);
         let mut buffer = Vec::with_capacity(record::OPENED_LEN);
@@ -193,8 +194,7 @@ impl<I: LogIo> LogStore<I> {
     ///
     /// # Panics
     /// If the entries are not consecutive, leave a gap, replace what is committed or cut, or a term goes back: raft
-    /// broke its own rules, and this member must stop before it promises anything. Also if an entry is larger than a
-    /// segment, which the limit on requests excludes.
+    /// broke its own rules, and this member must stop before it promises anything.
     pub fn persist(&mut self, batch: &LogBatch) -> Result<Persisted, LogFailed> {
         self.guarded(|store| {
             if let Some(state) = batch.hard_state {
@@ -332,10 +332,7 @@ impl<I: LogIo> LogStore<I> {
             let written = self.append_here(rest, commit)?;
             rest = &rest[written..];
             if !rest.is_empty() {
-                self.roll()?;
-                let first = &rest[0];
-                let fits = record::HEADER + 16 + first.data.len() <= self.room();
-                assert!(fits, "entry {} of {} bytes is larger than a segment", first.index, first.data.len());
+                self.roll(record::HEADER + record::ENTRY_HEADER + rest[0].data.len())?;
             }
         }
         Ok(())
@@ -449,8 +446,13 @@ impl<I: LogIo> LogStore<I> {
     }
 
     /// Goes on in a new segment. What is in the present one is synced; the new head says so.
-    fn roll(&mut self) -> Result<(), LogFailed> {
-        let header = self.next_header();
+    ///
+    /// The segment is made larger than usual if its first record, of `record_bytes`, needs that.
+    fn roll(&mut self, record_bytes: usize) -> Result<(), LogFailed> {
+        let mut header = self.next_header();
+        if !mutants::is(Mutant::EntryExceedsSegment) {
+            header.size = header.size.max(RECORDS + record_bytes.next_multiple_of(PAGE) as u64);
+        }
         let active = self.begin(header)?;
         // From here on the log has one segment more. Before, the new file meant nothing; no record is in it yet.
         let commit = self.commit;
@@ -460,6 +462,7 @@ impl<I: LogIo> LogStore<I> {
         })?;
         self.shared.index_mut().add_file(header.generation, Arc::clone(&active.file));
         self.active = active;
+        assert!(record_bytes <= self.room(), "a new segment holds its first record");
         Ok(())
     }
 
@@ -479,7 +482,7 @@ impl<I: LogIo> LogStore<I> {
     }
 
     fn begin(&mut self, header: Header) -> Result<Active<I>, LogFailed> {
-        let file = self.spares.take()?;
+        let file = self.spares.take_sized(header.size)?;
         let write = self.io.write_at(&file.file, 0, &header.head());
         write.map_err(|source| LogFailed::new("write the head of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;

@@ -244,3 +244,19 @@ fn a_log_that_lost_files_is_not_begun_anew() {
     assert!(opened(false).is_err(), "its vote is forgotten");
     assert!(matches!(segment::Header::decode(b"short"), segment::HeaderRead::None));
 }
+
+#[test]
+fn entries_larger_than_a_segment_are_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    // 4,036 bytes fill a usual segment exactly, and 8,132 fill an enlarged one.
+    let sizes = [10, 4_036, 4_037, 8_132, 3 << 20, 10, 100_000, 8_132];
+    let all: Vec<_> = (1..).zip(sizes).map(|(index, size)| entry(index, 1, size)).collect();
+    for entries in all.chunks(4) {
+        let _ = open(dir.path()).0.persist(&batch(1, state(1, 0, 0), entries.to_vec())).unwrap();
+    }
+    let (mut store, _) = open(dir.path());
+    assert!(store.reader().read(LogIndex(1), LogIndex(9), u64::MAX).unwrap() == all);
+    store.cut_below(LogIndex(8)).unwrap();
+    let largest = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).max();
+    assert!(largest < Some(1 << 20), "enlarged segments are not kept for reuse");
+}

@@ -67,7 +67,7 @@ fn what_would_break_an_assertion_is_refused() {
         entries,
         ..message(MessageKind::Append, 1, 2, 1)
     };
-    let large = LogEntry { data: Bytes::from(vec![0; (32 << 20) + 1]), ..entry(5, 1) };
+    let large = LogEntry { data: Bytes::from(vec![0; crate::types::MAX_ENTRY_BYTES + 1]), ..entry(5, 1) };
     let conf_change = LogEntry { kind: EntryKind::ConfChange, ..entry(0, 0) };
     let proposal = |number, data| {
         let proposal =

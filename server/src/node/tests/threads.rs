@@ -248,14 +248,6 @@ fn a_founder_that_is_alone_keeps_its_ids() {
 }
 
 #[test]
-fn requests_must_fit_the_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut wrong = config(dir.path());
-    wrong.max_request_bytes = 3 << 20;
-    assert!(matches!(Node::start(wrong).map(|_| ()), Err(StartError::RequestLimit { .. })));
-}
-
-#[test]
 fn leases_run_out_by_the_leaders_clock() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());

@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::super::{
-    check_idempotency_key, check_nesting, check_put, check_range, check_range_stream, check_txn, guard::Spans, query,
+    check_idempotency_key, check_nesting, check_put, check_range, check_range_stream, check_txn, query, spans::Spans,
 };
 use crate::error::Error;
 

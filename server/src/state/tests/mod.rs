@@ -1,11 +1,16 @@
 //! Scripts tell the semantics in prose; a naive model judges random commands; crashes are placed between any two writes.
 
+mod costs;
 mod guards;
+mod idempotency;
 mod install;
 mod language;
 mod model;
+mod nesting;
+mod overlaps;
 mod pieces;
 mod quotas;
+mod replies;
 mod scripts;
 mod values;
 mod world;

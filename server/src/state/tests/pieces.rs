@@ -264,8 +264,8 @@ fn what_we_do_not_understand_stops_us() {
     let before = dump(&world.view().view);
     let mut above = entry(&mut world, "put a 1", "");
     let index = above.index;
-    above.entry.as_mut().and_then(|entry| entry.header.as_mut()).expect("a header").required_level = 2;
-    assert_eq!(world.state.apply(vec![above.clone()]).expect_err("stops"), Stop::Level { index, required: 2 });
+    above.entry.as_mut().and_then(|entry| entry.header.as_mut()).expect("a header").required_level = 99;
+    assert_eq!(world.state.apply(vec![above.clone()]).expect_err("stops"), Stop::Level { index, required: 99 });
     above.entry.as_mut().expect("an entry").header = None;
     above.entry.as_mut().expect("an entry").command = Some(crate::state::entry::Command { kind: None });
     assert_eq!(world.state.apply(vec![above.clone()]).expect_err("stops"), Stop::UnknownCommand { index });

@@ -108,7 +108,7 @@ impl Runner {
         }
         let view = self.0.view();
         let published = Arc::new(ArcSwap::from(Arc::clone(&view)));
-        Ok(match check_txn(&txn, 128).and_then(|()| read_txn(&published, &view, &txn)) {
+        Ok(match check_txn(&txn, 128).and_then(|()| read_txn(&published, &view, &txn, usize::MAX)) {
             Ok(reply) => show_txn(&reply, 0),
             Err(error) => format!("{error}\n"),
         })

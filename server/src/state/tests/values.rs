@@ -8,7 +8,7 @@ use conclave_proto::{
 
 use super::super::{
     meta::{Mark, Outcome, Settled},
-    requests::{Remembered, Told, Window, checksum, lookup},
+    requests::{Fingerprint, Remembered, Told, Window, checksum, lookup},
 };
 use crate::{
     engine::{Batch, Engine, Family, Read},
@@ -66,7 +66,7 @@ fn resume_mark() {
 }
 
 fn remembered(result: Result<Told, Error>) -> Remembered {
-    Remembered { index: LogIndex(9), revision: Revision(3), checksum: 0x80, result }
+    Remembered { index: LogIndex(9), revision: Revision(3), fingerprint: Fingerprint::Crc32c(0x80), result }
 }
 
 #[test]
@@ -131,5 +131,17 @@ fn what_leaves_the_window_leaves_the_store() {
         let oldest = (i + 1).saturating_sub(5);
         assert!(lookup(&batch, format!("key {oldest}").as_bytes()).is_some());
         assert!(oldest == 0 || lookup(&batch, format!("key {}", oldest - 1).as_bytes()).is_none());
+    }
+}
+
+#[test]
+fn sha256_fingerprints_have_a_stable_encoding() {
+    for (user, encoded) in [(None, vec![0]), (Some([1; 32]), vec![1; 33])] {
+        let fingerprint = Fingerprint::Sha256 { command: [7; 32], user };
+        let value = Remembered { fingerprint, ..remembered(Ok(Told::Long(true))) };
+        let bytes = value.encode();
+        assert_eq!(bytes, [&[2, 9, 3][..], &[7; 32], &encoded, &[2, 1]].concat());
+        assert_eq!(Remembered::decode(&bytes), Some(value));
+        assert!((0..bytes.len()).all(|length| Remembered::decode(&bytes.slice(..length)).is_none()));
     }
 }

@@ -43,6 +43,10 @@ pub(super) fn dump(read: &impl Read) -> Dump {
     all
 }
 
+pub(super) fn parse(line: &str) -> Kind {
+    super::language::command(line).expect("a valid command")
+}
+
 pub(super) fn small() -> Limits {
     Limits { window_keys: 3, ..Limits::default() }
 }
@@ -56,7 +60,10 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(limits: Limits) -> Self {
-        let engine = Engine::memory();
+        Self::over(Engine::memory(), limits)
+    }
+
+    pub(super) fn over(engine: Engine, limits: Limits) -> Self {
         let state = State::open_with(engine.clone(), limits);
         Self { engine, state, term: Term(1), last: LogIndex(0) }
     }
@@ -77,6 +84,18 @@ impl World {
     pub(super) fn apply(&mut self, kind: Kind) -> Applied {
         let committed = self.committed(kind, "", self.term);
         self.apply_committed(committed)
+    }
+
+    /// Applies a command with a header that `edit` has changed.
+    pub(super) fn apply_with(&mut self, kind: Kind, edit: impl FnOnce(&mut entry::Header)) -> Applied {
+        let mut committed = self.committed(kind, "", self.term);
+        edit(committed.entry.as_mut().and_then(|entry| entry.header.as_mut()).expect("a header"));
+        self.state.apply(vec![committed]).expect("the entry may be applied").remove(0)
+    }
+
+    /// Applies a command that must succeed.
+    pub(super) fn run(&mut self, line: &str) -> super::super::Reply {
+        self.apply_with(parse(line), |_| {}).reply.expect(line)
     }
 
     pub(super) fn apply_committed(&mut self, committed: Committed) -> Applied {

@@ -1,0 +1,123 @@
+//! Sets of key ranges.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+
+use crate::mvcc::KeyRange;
+
+/// A set of keys as disjoint half-open spans: start to end, or to the end of all keys. Looking up one key costs one step
+/// however many deletes a request holds, so that a request full of nested deletes and puts cannot keep a thread busy.
+#[derive(Default)]
+pub(super) struct Spans(BTreeMap<Vec<u8>, End>);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Vec<u8>),
+    Open,
+}
+
+impl Spans {
+    /// `range_end` empty: the one key. An end at or before the key covers nothing, `"\0"` included (see `guard::written`).
+    pub(super) fn insert_range(&mut self, key: &[u8], range_end: &[u8]) {
+        if range_end.is_empty() {
+            self.insert(key.to_vec(), End::Before([key, &[0]].concat()));
+        } else if key < range_end {
+            self.insert(key.to_vec(), End::Before(range_end.to_vec()));
+        }
+    }
+
+    /// The same, but with `range_end` `"\0"` as what it means: to the end of all keys.
+    pub(super) fn insert_open_range(&mut self, key: &[u8], range_end: &[u8]) {
+        if range_end == b"\0" {
+            self.insert(key.to_vec(), End::Open);
+        } else {
+            self.insert_range(key, range_end);
+        }
+    }
+
+    fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
+        loop {
+            let below = match &to {
+                End::Before(to) => self.0.range(..=to.clone()).next_back(),
+                End::Open => self.0.last_key_value(),
+            };
+            let touching = below.filter(|(_, end)| match end {
+                End::Before(end) => *end >= from,
+                End::Open => true,
+            });
+            let Some(start) = touching.map(|(start, _)| start.clone()) else { break };
+            let end = self.0.remove(&start).expect("it was just found");
+            from = from.min(start);
+            to = to.max(end);
+        }
+        self.0.insert(from, to);
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        for (from, to) in other.0 {
+            self.insert(from, to);
+        }
+    }
+
+    /// Adds a range, unless it names a single key.
+    pub(super) fn insert_list(&mut self, range: &KeyRange) {
+        match range {
+            KeyRange::One(_) => {}
+            KeyRange::Between { from, to } => self.insert_range(from, to),
+            KeyRange::From(from) => self.insert(from.to_vec(), End::Open),
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &[u8]) {
+        let Some((start, end)) = self.covering(key).map(|(start, end)| (start.clone(), end.clone())) else { return };
+        self.0.remove(&start);
+        for (from, to) in [(start, End::Before(key.to_vec())), ([key, &[0]].concat(), end)] {
+            if to.is_after(&from) {
+                self.0.insert(from, to);
+            }
+        }
+    }
+
+    /// The parts of a range that are not in the set, ascending. There are none for a range that names a single key.
+    pub(super) fn gaps(&self, range: &KeyRange) -> impl Iterator<Item = KeyRange> {
+        let (mut next, to) = match range {
+            KeyRange::One(_) => (None, None),
+            KeyRange::Between { from, to } => (Some(from.clone()), Some(to.clone())),
+            KeyRange::From(from) => (Some(from.clone()), None),
+        };
+        std::iter::from_fn(move || {
+            let mut from = next.take()?;
+            match self.covering(&from) {
+                Some((_, End::Open)) => return None,
+                Some((_, End::Before(end))) => from = Bytes::copy_from_slice(end),
+                None => {}
+            }
+            let above = self.0.range::<[u8], _>((Bound::Excluded(&from[..]), Bound::Unbounded)).next();
+            let inside = above.filter(|(start, _)| to.as_ref().is_none_or(|to| start[..] < to[..]));
+            next = inside.map(|(start, _)| Bytes::copy_from_slice(start));
+            match next.clone().or_else(|| to.clone()) {
+                Some(to) => (from < to).then_some(KeyRange::Between { from, to }),
+                None => Some(KeyRange::From(from)),
+            }
+        })
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.covering(key).is_some()
+    }
+
+    fn covering(&self, key: &[u8]) -> Option<(&Vec<u8>, &End)> {
+        let below = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        below.filter(|(_, end)| end.is_after(key))
+    }
+}
+
+impl End {
+    fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Before(end) => key < end.as_slice(),
+            Self::Open => true,
+        }
+    }
+}
