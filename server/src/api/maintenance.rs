@@ -13,7 +13,7 @@ use crate::{
 pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::StatusRequest = frame::decode(message)?;
     let status = api.handle.status();
-    let size = api.handle.size();
+    let size = api.handle.logical_size();
     let mut errors = Vec::new();
     if status.leader.is_none() {
         errors.push("etcdserver: no leader".to_owned());

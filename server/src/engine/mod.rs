@@ -349,12 +349,15 @@ impl Engine {
         }
     }
 
-    /// [`Size::on_disk`] alone, which is quicker to tell.
+    /// An estimate of the size with each version counted once, as etcd stores it.
+    ///
+    /// A version is stored at most twice: in the change that made it, and either as the current value or in the change that
+    /// replaced it. So both half of the store and the current values alone are lower bounds, and this is the higher one.
     #[must_use]
-    pub fn on_disk(&self) -> u64 {
+    pub fn logical_bytes(&self) -> u64 {
         match &self.store {
-            Store::Rocks(stores) => stores.current().on_disk(),
-            Store::Memory(memory) => memory.size().on_disk,
+            Store::Rocks(stores) => stores.current().logical_bytes(),
+            Store::Memory(memory) => memory.size().on_disk / 2,
         }
     }
 

@@ -308,8 +308,9 @@ impl Rocks {
         self.sum("rocksdb.live-sst-files-size")
     }
 
-    pub(super) fn on_disk(&self) -> u64 {
-        self.files() + self.memtables()
+    pub(super) fn logical_bytes(&self) -> u64 {
+        let current = self.db().property_int_value_cf(self.family(Family::Cur), "rocksdb.live-sst-files-size");
+        current.ok().flatten().unwrap_or(0).max(self.files() / 2) + self.memtables() / 2
     }
 
     pub(super) fn size(&self) -> Size {

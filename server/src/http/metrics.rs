@@ -243,7 +243,7 @@ fn seconds(us: u64) -> f64 {
 }
 
 fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
-    let size = handle.size();
+    let size = handle.logical_size();
     let position = handle.read_view().position;
     text.single(
         "etcd_mvcc_db_total_size_in_bytes",
@@ -263,6 +263,8 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         "Current backend storage quota size in bytes.",
         shared.quota_bytes,
     );
+    let help = "Size of the store on disk in bytes, including writes that are not flushed yet.";
+    text.single("conclave_store_disk_bytes", Kind::Gauge, help, handle.size().on_disk);
     let space = handle.space();
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
     gauge("conclave_disk_free_bytes", "Room on the file system of the data folder.", space.free);

@@ -153,7 +153,7 @@ impl Handle {
     /// When a request does not fit, the alarm goes first, as etcd has it: who is refused finds the alarm raised.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         let shared = &self.shared;
-        if cost == 0 || (!shared.space.is_scarce() && shared.quota.admits(cost, || self.engine.on_disk())) {
+        if cost == 0 || (!shared.space.is_scarce() && shared.quota.admits(cost, || self.engine.logical_bytes())) {
             return Ok(());
         }
         // Boxed, or what is needed once in a lifetime would be a part of every put.
@@ -354,6 +354,14 @@ impl Handle {
     #[must_use]
     pub fn size(&self) -> Size {
         self.engine.size()
+    }
+
+    /// The size as the quota counts it. etcd's status fields and metrics report this one, because tools compare them with the quota.
+    #[must_use]
+    pub fn logical_size(&self) -> Size {
+        let (physical, logical) = (self.size(), self.engine.logical_bytes());
+        let in_use = u128::from(logical) * u128::from(physical.in_use) / u128::from(physical.on_disk.max(1));
+        Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
     }
 
     /// The alarms that stand, as far as this member has applied.

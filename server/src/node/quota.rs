@@ -1,20 +1,12 @@
-//! How much this member may hold: the quota of `--quota-backend-bytes`, and the room on its disk.
+//! Enforces `--quota-backend-bytes`.
 //!
-//! *Before proposing, never after.* A request that would grow the store past the quota is refused here, at the member that
-//! the client asked, by what *this* member holds; then the NOSPACE alarm goes through the log, and from its entry on all
-//! members refuse alike. Nothing below the log looks at a size, so members whose stores differ by what they have not
-//! compacted yet still apply the same.
+//! The member that receives a request checks it against the size of its own store before proposing it. If it does not fit,
+//! the member raises the NOSPACE alarm through the log, and from that entry on all members refuse such requests. Apply never
+//! looks at a size, so members whose stores differ in size still reach the same state.
 //!
-//! *What counts* is what the store would need after a flush: its live files and what is not flushed. It is measured once a
-//! second, and what was let in since is added by etcd's estimate, twice; before somebody is refused it is measured again. Garbage counts as long as it is there, because it needs the disk; so when little is left
-//! the reclaim thread compacts everything before the quota is reached ([`Quota::is_tight`]), and what was deleted and
-//! compacted away makes room by itself.
-//!
-//! *Invariants*
-//! - With a quota of Q no request is let in at a measured size of Q or more (`tests`).
-//! - What frees space costs nothing, and is never refused here (`state::cost`).
-//! - The alarm of a scarce disk is raised without any request (`chores`), the one of the quota by the request that did not
-//!   fit, before its client is told: etcd's behaviour.
+//! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
+//! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread compacts the whole store
+//! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::cost`).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -22,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// memtables, whose flush shrinks what they count for.
 const TIGHT: u64 = 8;
 
-/// A value is written twice: as the current version, and in the change log.
-const COPIES: u64 = 2;
+/// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
+const UNMEASURED: u64 = u64::MAX;
 
 /// See the top of this file.
 #[derive(Debug)]
@@ -37,7 +29,7 @@ pub(super) struct Quota {
 
 impl Quota {
     pub(super) fn new(limit: Option<u64>) -> Self {
-        Self { limit, measured: AtomicU64::new(0), since: AtomicU64::new(0) }
+        Self { limit, measured: AtomicU64::new(UNMEASURED), since: AtomicU64::new(0) }
     }
 
     /// What the store holds, as of now.
@@ -55,7 +47,7 @@ impl Quota {
                 return false;
             }
         }
-        self.since.fetch_add(cost.saturating_mul(COPIES), Relaxed);
+        self.since.fetch_add(cost, Relaxed);
         true
     }
 
@@ -65,7 +57,7 @@ impl Quota {
 
     /// Little of the quota is left.
     pub(super) fn is_tight(&self) -> bool {
-        self.limit.is_some_and(|limit| self.used() >= limit - limit / TIGHT)
+        self.limit.is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
     }
 
     /// A step of growth that is worth another look for garbage: a part of what is left when it gets tight.
@@ -81,6 +73,8 @@ mod tests {
     #[test]
     fn it_ends_where_it_says() {
         let quota = Quota::new(Some(1_000));
+        assert!(!quota.is_tight() && !quota.admits(1, || 2_000), "a store may be over its quota at the start");
+        quota.set_measured(0);
         assert!(quota.admits(999, || unreachable!("there is room")));
         assert!(!quota.admits(1, || 999), "as etcd, which refuses what would fill it");
         assert!(quota.admits(1, || 998));

@@ -149,7 +149,7 @@ impl<Io: LogIo> Reclaim<Io> {
         // The engine flushes by itself too, when its buffers are full.
         self.after_flush();
         self.squeeze();
-        self.shared.quota.set_measured(self.engine.on_disk());
+        self.shared.quota.set_measured(self.engine.logical_bytes());
     }
 
     /// Begins, or does the next piece.
@@ -161,13 +161,13 @@ impl<Io: LogIo> Reclaim<Io> {
             }
             self.squeeze.done = *asked;
             self.squeeze.under_way = None;
-            self.squeeze.left = self.engine.on_disk();
+            self.squeeze.left = self.engine.logical_bytes();
             self.shared.quota.set_measured(self.squeeze.left);
             self.shared.reclaim.squeezed(self.squeeze.done);
             tracing::info!(target: "conclave", bytes = self.squeeze.left, "compacted the whole store");
         }
         let quota = &self.shared.quota;
-        let grown = || self.engine.on_disk() >= self.squeeze.left.saturating_add(quota.step());
+        let grown = || self.engine.logical_bytes() >= self.squeeze.left.saturating_add(quota.step());
         // Compacting takes room before it gives any: on a scarce disk it is done only if an operator asks for it.
         let by_itself = quota.is_tight() && !self.was_scarce && (self.squeeze.compacted || grown());
         let due = self.squeeze.asked > self.squeeze.done || by_itself;

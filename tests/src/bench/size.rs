@@ -94,7 +94,7 @@ async fn grow(cluster: &mut Growing, from: u64, gib: u64) -> Result<Value> {
         Ok(pieces.try_for_each(async |_| Ok(())).await?)
     });
     let (backup, get, list) = (backup.await?, read(&mut client, keys, 1).await?, read(&mut client, keys, 500).await?);
-    let disk = client.maintenance.status(pb::StatusRequest {}).await?.into_inner().db_size;
+    let disk = client.admin.info(conclave_proto::conclave::admin::v1::InfoRequest {}).await?.into_inner().db_size;
     let newcomer = come(cluster, None).await?;
     let row = json!({
         "gib": gib, "disk_gib": disk as f64 / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb), "restart_s": restart,

@@ -270,10 +270,13 @@ async fn make_room(client: &mut Client, each: &mut [Client]) -> Result<()> {
 async fn a_full_quota_is_left_as_etcd_has_it() -> Result<()> {
     const QUOTA: &str = "--quota-backend-bytes=25165824";
     let options = Options { flags: vec![QUOTA.to_owned()], ..Options::default() };
+    let mut in_etcd = None;
     for kind in [Kind::Etcd, Kind::Conclave] {
         let server = Server::start(kind, &options)?;
         let mut client = Client::connect(&server.url()).await?;
         let first = fill(&mut client, 0).await?;
+        // etcd notices its size only after a commit, so it may overshoot the 384 values that the quota holds.
+        ensure!(first >= *in_etcd.get_or_insert(first.min(376)), "{first} puts fit, and in etcd {in_etcd:?}");
         let status = client.maintenance.status(pb::StatusRequest {}).await?.into_inner();
         ensure!(status.db_size_quota == 25_165_824 && status.errors.len() == 1, "{}: {status:?}", kind.name());
         ensure!(status.db_size > 20 << 20, "{}: full at {} bytes", kind.name(), status.db_size);
