@@ -323,4 +323,15 @@ pub(crate) enum Debug {
         #[arg(long)]
         values: bool,
     },
+    /// Skip a log entry that crashes every member. Run it on all members before starting any of them
+    SkipEntry {
+        /// Data directory of the stopped member
+        data_dir: PathBuf,
+        /// Index of the entry, from the member's last log message
+        #[arg(long)]
+        index: u64,
+        /// Term of the entry, from the same message
+        #[arg(long)]
+        term: u64,
+    },
 }

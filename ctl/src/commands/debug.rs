@@ -6,7 +6,7 @@ use conclave_server::{
     engine::Family,
     inspect::{self, Stopped},
     node::datadir::{How, Origin},
-    types::LogIndex,
+    types::{LogIndex, Term},
 };
 
 use crate::{
@@ -21,6 +21,7 @@ pub(super) fn run(command: &Debug) -> Result<(), Failure> {
         Debug::HardState { data_dir } => hard_state(&open(data_dir)?),
         Debug::Log { data_dir, from, to } => log(&open(data_dir)?, *from, if *to == 0 { u64::MAX } else { *to }),
         Debug::Store { data_dir, family, limit, values } => store(&open(data_dir)?, family, *limit, *values),
+        Debug::SkipEntry { data_dir, index, term } => skip_entry(&open(data_dir)?, LogIndex(*index), Term(*term)),
     }
 }
 
@@ -108,15 +109,23 @@ fn store(stopped: &Stopped, only: &str, limit: u64, values: bool) -> Result<(), 
             Failure::bad_args(format!("unknown family {only:?}")).hint(format!("It is one of {}.", names.join(", ")))
         );
     }
+    with_state(stopped, |state| families.into_iter().try_for_each(|family| records(state, family, limit, values)))
+}
+
+fn skip_entry(stopped: &Stopped, index: LogIndex, term: Term) -> Result<(), Failure> {
+    with_state(stopped, |state| stopped.skip_entry(state, index, term).map_err(failed))?;
+    let text =
+        format!("Skipped entry {index} of term {term}. Do the same on all other members before starting any member.\n");
+    emit(text.as_bytes())
+}
+
+fn with_state(stopped: &Stopped, run: impl FnOnce(&inspect::State) -> Result<(), Failure>) -> Result<(), Failure> {
     // RocksDB writes notes of each opening, and they must not go into the folder.
     let notes = std::env::temp_dir().join(format!("conclavectl-{}", std::process::id()));
     std::fs::create_dir_all(&notes).map_err(|error| failed(format!("{}: {error}", notes.display())))?;
-    let shown = stopped
-        .state(&notes)
-        .map_err(failed)
-        .and_then(|state| families.into_iter().try_for_each(|family| records(&state, family, limit, values)));
+    let result = stopped.state(&notes).map_err(failed).and_then(|state| run(&state));
     let _ = std::fs::remove_dir_all(&notes);
-    shown
+    result
 }
 
 fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> Result<(), Failure> {

@@ -288,7 +288,7 @@ flags! {
         "log-keep-bytes" Number, "268435456", Works,
             "Maximum size of the log kept for lagging followers. A follower that lags further receives a snapshot.";
         "log-segment-bytes" Number, "67108864", Works,
-            "Size of a file of the log. It is cut by whole files; no request may be larger than half of one.";
+            "Size of a Raft log file in bytes. The log is truncated by whole files. A larger entry gets a larger file.";
         "scrub-interval" Duration, "24h", Works,
             "Interval between background checksum scans of the log and the store. 0 disables them.";
         "self-heal" Bool, "true", Works,
@@ -316,7 +316,7 @@ flags! {
         "max-txn-all-ops" Number, "10000", Works,
             "Maximum number of compares and operations in a transaction, including nested ones. If unset, at least three \
              times --max-txn-ops.";
-        "max-txn-depth" Number, "8", Works, "Maximum nesting depth of transactions.";
+        "max-txn-depth" Number, "8", Works, "Maximum nesting depth of transactions. More than 48 counts as 48.";
         "max-reply-bytes" Number, "1073741824", Works,
             "Memory for long lists that clients have asked for and not taken yet; while it is full, no other is made.";
         "max-incomplete-bytes" Number, "1073741824", Works,

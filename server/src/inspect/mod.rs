@@ -12,7 +12,9 @@
 //! *Life of a look*: [`Stopped::open`] locks the folder and reads the identity; log and state are each opened when they
 //! are asked for, since one may be sound when the other is not.
 //!
-//! *Not here*: what is printed, and how (`conclavectl debug`); repairs.
+//! *Not here*: what is printed, and how (`conclavectl debug`).
+//!
+//! The only change that this module can make is [`Stopped::skip_entry`].
 
 use std::{path::Path, sync::Arc};
 
@@ -29,8 +31,11 @@ use crate::{
     types::LogIndex,
 };
 
+mod skip;
 #[cfg(test)]
 mod tests;
+
+pub use skip::SkipError;
 
 /// Entries are read in pieces of this size.
 const PIECE: u64 = 1 << 20;

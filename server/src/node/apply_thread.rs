@@ -30,7 +30,7 @@ use super::{
     shared::{Shared, Sorted},
     staging::Staging,
     stats::Stats,
-    thread::{behind, broken, in_place_of, lock, stop_process},
+    thread::{behind, in_place_of, lock, stop_process},
 };
 use crate::{
     failure::Failure,
@@ -371,8 +371,7 @@ fn leases_ended(committed: &Committed) -> usize {
 #[must_use]
 pub fn decode(log_entry: LogEntry) -> Committed {
     let LogEntry { index, term, kind, data } = log_entry;
-    let unreadable =
-        |error: String| -> ! { stop_process(broken(format!("the log entry at {index} is not readable: {error}"))) };
+    let unreadable = |error: String| -> ! { super::poison::stop_at(index, term, &format!("is not readable: {error}")) };
     let data = match kind {
         EntryKind::Normal => (!data.is_empty()).then_some(data),
         EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error)),

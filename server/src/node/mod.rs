@@ -124,6 +124,7 @@ mod history;
 mod keeper;
 mod lateness;
 mod lease_desk;
+mod poison;
 mod publish;
 mod quota;
 mod versions;

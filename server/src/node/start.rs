@@ -365,7 +365,11 @@ impl<V: Volume> Prepared<V> {
         let reader = log.reader();
         let start = recovery::fit(&recovered, |index| reader.term(index), facts(&state))?;
         let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
-        state.set_recipients(identity.recipients(config.max_reply_bytes));
+        // The simulator catches panics itself, and compares the full responses of all members.
+        if config.host.simulator.is_none() {
+            state.set_observer(super::poison::observer(recovered.last));
+            state.set_recipients(identity.recipients(config.max_reply_bytes));
+        }
         tracing::info!(
             target: "conclave",
             member = format_args!("{:x}", identity.member.0),

@@ -30,6 +30,9 @@ use crate::{
     types::{LogIndex, Revision, Term},
 };
 
+/// Called with the index and term of each entry before it is applied, and with None afterwards.
+pub type Observer = Box<dyn Fn(Option<(LogIndex, Term)>) + Send + Sync>;
+
 /// The state machine over an engine.
 pub struct State {
     pub(super) engine: Engine,
@@ -48,6 +51,7 @@ pub struct State {
     pub(super) published: Published,
     watched: bool,
     recipients: Recipients,
+    observer: Observer,
 }
 
 impl State {
@@ -85,6 +89,7 @@ impl State {
             published,
             watched: true,
             recipients: Recipients::All,
+            observer: Box::new(|_| {}),
         }
     }
 
@@ -92,6 +97,10 @@ impl State {
     /// changes: who comes to watch later reads them.
     pub fn set_watched(&mut self, watched: bool) {
         self.watched = watched;
+    }
+
+    pub fn set_observer(&mut self, observer: Observer) {
+        self.observer = observer;
     }
 
     /// Selects the entries whose responses carry key-values. It has no effect on the state.
@@ -167,7 +176,10 @@ impl State {
             if writer.is_full() {
                 self.commit(&mut writer);
             }
-            done.push(self.apply_one(&mut writer, committed)?);
+            (self.observer)(Some((committed.index, committed.term)));
+            let applied = self.apply_one(&mut writer, committed);
+            (self.observer)(None);
+            done.push(applied?);
         }
         if !done.is_empty() {
             halfway();

@@ -80,7 +80,7 @@ use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb as pb};
 
 pub use admission::cost;
 pub use agree::check_downgrade;
-pub use apply::State;
+pub use apply::{Observer, State};
 pub use authorize::{Decision, Request, authorize};
 pub use command::numbered;
 pub use decode::{MAX_TXN_DEPTH, decode_entry};

@@ -13,4 +13,5 @@ mod recovering;
 mod replacing;
 mod replication;
 mod sessions;
+mod skip_entry;
 mod tls_members;

@@ -46,6 +46,6 @@ pub fn examine<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Examined<I>, OpenEr
         marked: judged.mark.last,
         commit: judged.commit,
         torn: judged.torn,
-        entries: LogReader::new(Arc::new(Shared::new(Arc::clone(io), judged.index))),
+        entries: LogReader::new(Arc::new(Shared::new(Arc::clone(io), judged.index, judged.skipped))),
     })
 }

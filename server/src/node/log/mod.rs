@@ -63,6 +63,7 @@ mod segment;
 
 mod hard_state;
 mod index;
+mod skip;
 mod spare;
 
 mod recover;
@@ -84,4 +85,5 @@ pub use io::{LogIo, RealIo};
 pub use reader::LogReader;
 pub use recover::TornTail;
 pub use renew::{MAX_ASIDE, Ruin, renew};
+pub use skip::mark_skipped;
 pub use store::{LogOptions, LogStore, Recovered};

@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use super::{
-    entry::LogEntry,
+    entry::{EntryKind, LogEntry},
     failure::{Damage, LogFailed, ReadError},
     index::{Found, Index},
     io::LogIo,
@@ -21,11 +21,12 @@ use crate::types::{LogIndex, Term};
 pub(super) struct Shared<I: LogIo> {
     pub(super) io: Arc<I>,
     index: RwLock<Index<I::File>>,
+    skipped: Vec<(LogIndex, Term)>,
 }
 
 impl<I: LogIo> Shared<I> {
-    pub(super) fn new(io: Arc<I>, index: Index<I::File>) -> Self {
-        Self { io, index: RwLock::new(index) }
+    pub(super) fn new(io: Arc<I>, index: Index<I::File>, skipped: Vec<(LogIndex, Term)>) -> Self {
+        Self { io, index: RwLock::new(index), skipped }
     }
 
     /// A panic while the lock is held stops the process, so what a poisoned one guards is never used for long.
@@ -142,6 +143,9 @@ impl<I: LogIo> LogReader<I> {
             chain = record.chain;
             at += record.len;
         }
+        for entry in entries.iter_mut().filter(|entry| self.shared.skipped.contains(&(entry.index, entry.term))) {
+            (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
+        }
         Ok(Some(entries))
     }
 
@@ -163,7 +167,7 @@ impl<I: LogIo> LogReader<I> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::log::{EntryKind, HardState, LogBatch, LogOptions, LogStore, RealIo};
+    use crate::node::log::{HardState, LogBatch, LogOptions, LogStore, RealIo};
 
     #[test]
     fn a_file_that_got_shorter_is_a_failure_only_while_the_log_has_it() {

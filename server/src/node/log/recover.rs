@@ -12,6 +12,7 @@ use super::{
     io::LogIo,
     record::{self, Content, Parsed, Record},
     segment::{self, Header, HeaderRead, Mark, RECORDS},
+    skip,
     spare::Spares,
 };
 use crate::{
@@ -44,6 +45,7 @@ pub(super) struct Judged<I: LogIo> {
     /// Above every file and every generation that was seen.
     pub(super) next_slot: u64,
     pub(super) next_generation: u64,
+    pub(super) skipped: Vec<(LogIndex, Term)>,
 }
 
 pub(super) struct Found<F> {
@@ -130,7 +132,9 @@ pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, Ope
     let mut segments = BTreeMap::new();
     let mut free = Vec::new();
     let (mut next_slot, mut next_generation) = (0, hard.now().active_generation + 1);
+    let mut skipped = Vec::new();
     for name in list(io)? {
+        skipped.extend(skip::marked_by(&name));
         let Some(slot) = segment::slot_of(&name) else { continue };
         next_slot = next_slot.max(slot + 1);
         let found = look(io, &name)?;
@@ -160,7 +164,20 @@ pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, Ope
     let (end, chain, mark, torn) = reading.open_end(active, file)?;
     let commit = reading.commit.max(mark.commit).max(hard.now().hard_state.commit);
     let Reading { index, .. } = reading;
-    Ok(Judged { hard, index, active: *active, end, chain, mark, commit, torn, free, next_slot, next_generation })
+    Ok(Judged {
+        hard,
+        index,
+        active: *active,
+        end,
+        chain,
+        mark,
+        commit,
+        torn,
+        free,
+        next_slot,
+        next_generation,
+        skipped,
+    })
 }
 
 /// A segment's head and its file.

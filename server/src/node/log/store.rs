@@ -109,11 +109,12 @@ impl<I: LogIo> LogStore<I> {
     /// The first writes of this life: a new epoch, and the record that separates what follows from whatever an
     /// earlier life left behind the end.
     fn take_over(io: Arc<I>, segment_bytes: u64, judged: Judged<I>) -> Result<(Self, Recovered), LogFailed> {
-        let Judged { hard, index, active, end, chain, mark, commit, torn, free, next_slot, next_generation } = judged;
+        let Judged { hard, index, active, end, chain, mark, commit, torn, free, next_slot, next_generation, skipped } =
+            judged;
         let file = Arc::clone(index.file(active.generation));
         let mut store = Self {
             spares: Spares::new(Arc::clone(&io), segment_bytes, next_slot),
-            shared: Arc::new(Shared::new(Arc::clone(&io), index)),
+            shared: Arc::new(Shared::new(Arc::clone(&io), index, skipped)),
             io,
             segment_bytes,
             hard,
