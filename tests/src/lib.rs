@@ -38,6 +38,7 @@ pub mod pki;
 pub mod power;
 pub mod process;
 pub mod proxy;
+pub mod raw_codec;
 pub mod rot;
 pub mod secured;
 pub mod sim;

@@ -2,18 +2,13 @@
 
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 use conclave_server::api::Method;
-use conclave_tests::client::in_time;
+use conclave_tests::{client::in_time, raw_codec::RawCodec};
 use prost::Message as _;
 use ring::hmac;
-use tonic::{
-    Request, Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    transport::Channel,
-};
+use tonic::{Request, client::Grpc, transport::Channel};
 
 /// A token as etcd signs them.
 pub(crate) fn token(secret: &[u8], user: &str, revision: u64, ends: u64) -> String {
@@ -51,7 +46,7 @@ impl Wire {
         }
         let path = format!("/{}/{}", method.service(), method.name()).parse()?;
         let answered = async {
-            let mut replies = grpc.streaming(request, path, Plain).await?.into_inner();
+            let mut replies = grpc.streaming(request, path, RawCodec).await?.into_inner();
             replies.message().await
         };
         match in_time("answer", answered).await? {
@@ -66,42 +61,5 @@ impl Wire {
             Ok(message) => Ok(Answer { message, refusal: None }),
             Err(status) => Ok(Answer { message: None, refusal: Some(status.message().to_owned()) }),
         }
-    }
-}
-
-#[derive(Clone, Copy)]
-struct Plain;
-
-impl Codec for Plain {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Plain {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Plain {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
     }
 }
