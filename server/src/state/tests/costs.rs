@@ -6,7 +6,7 @@ use conclave_proto::conclave::raft::v1::Caller;
 use super::world::{World, parse};
 use crate::{
     engine::MemoryEngine,
-    state::{Recipients, work::Limits},
+    state::{Recipients, State, work::Limits},
 };
 
 fn repeat(size: usize, separator: &str, each: impl Fn(usize) -> String) -> String {
@@ -17,12 +17,14 @@ fn repeat(size: usize, separator: &str, each: impl Fn(usize) -> String) -> Strin
 fn assert_linear(prepare: impl Fn(&mut World, usize) -> String) {
     let costs = [6, 60, 600].map(|size| {
         let engine = MemoryEngine::new(0);
-        // Every operation is written at once, so that later ones read from the engine and are counted.
-        let mut world = World::over(engine.clone().into(), Limits { batch_bytes: 1, ..Limits::default() });
+        let mut world = World::over(engine.clone().into(), Limits::default());
         world.state.set_recipients(Recipients::None);
         world.run("grant 1 5000");
         world.run(&format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} v lease=1"))));
         let command = parse(&prepare(&mut world, size));
+        // Start with empty caches, and write every operation at once, so that later ones read from the engine.
+        world.state = State::open_with(engine.clone().into(), Limits { batch_bytes: 1, ..Limits::default() });
+        world.state.set_recipients(Recipients::None);
         let (before, caller) = (engine.bytes_read(), Caller { user: "ann".into(), auth_revision: u64::MAX });
         world.apply_with(command, |header| header.caller = Some(caller)).reply.expect("the command succeeds");
         engine.bytes_read() - before

@@ -26,7 +26,7 @@ fn range(rng: &mut ChaCha8Rng) -> (String, std::ops::Range<u32>) {
 fn shared_scans_give_the_results_of_separate_ones() {
     for seed in 0..100 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let (mut world, mut before) = (World::new(small()), BTreeMap::new());
+        let (mut world, mut before) = (World::new(small()), BTreeMap::<u32, [i32; 2]>::new());
         for _ in 0..seed {
             let (key, value) = (rng.random_range(0..KEYS), rng.random_range(1..4));
             world.run(&format!("put k{key:02} {value}"));

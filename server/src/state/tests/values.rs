@@ -145,3 +145,11 @@ fn sha256_fingerprints_have_a_stable_encoding() {
         assert!((0..bytes.len()).all(|length| Remembered::decode(&bytes.slice(..length)).is_none()));
     }
 }
+
+/// Stores hold these texts in remembered outcomes, so rewording one makes existing data unreadable.
+#[test]
+fn stored_error_texts_never_change() {
+    let full = "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
+    assert_eq!(Error::PrefixFull.text(), full);
+    assert_eq!(Error::TooManyQuotas.text(), "conclave: there are as many quotas as there may be");
+}
