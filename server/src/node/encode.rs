@@ -1,9 +1,6 @@
 //! From a command to the bytes of a log entry.
 
-use std::{
-    sync::LazyLock,
-    time::Instant,
-};
+use std::{sync::LazyLock, time::Instant};
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1 as entry;
@@ -16,7 +13,7 @@ use crate::{
 };
 
 /// The largest entry that members at feature level 1 accept from their leader.
-const LEVEL_1_ENTRY_BYTES: usize = 32 << 20;
+pub(super) const LEVEL_1_ENTRY_BYTES: usize = 32 << 20;
 /// What the sequence number adds to an entry after it was measured, at most.
 const SEQUENCE_BYTES: usize = 16;
 

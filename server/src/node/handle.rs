@@ -14,7 +14,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -57,6 +57,9 @@ use crate::{
 /// Within the five seconds after which `etcdctl` gives up.
 const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
 
+/// How long requests wait for a new cluster to agree on its feature level.
+const FIRST_LEVEL_WAIT_MS: u64 = 1_500;
+
 /// What a request id, terms and clock add to a command at most, with room to spare.
 const HEADER_BYTES: usize = 128;
 
@@ -82,6 +85,7 @@ pub struct Handle {
     limits: Limits,
     /// The cluster has agreed on this program's feature level, which is never lowered.
     at_newest_level: Arc<AtomicBool>,
+    level_deadline_ms: Arc<OnceLock<u64>>,
 }
 
 impl Handle {
@@ -105,6 +109,7 @@ impl Handle {
             log,
             limits,
             at_newest_level: Arc::default(),
+            level_deadline_ms: Arc::default(),
         };
         Some((handle, carrier))
     }
@@ -146,8 +151,27 @@ impl Handle {
         if level > 1 && level > self.agreed_level() {
             return Err(Error::NotCapable);
         }
-        self.check_quota(state::cost(&command)).await?;
+        let cost = state::cost(&command);
+        if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64) && self.agreed_level() < state::LEVEL
+        {
+            Box::pin(self.wait_for_first_level()).await;
+        }
+        self.check_quota(cost).await?;
         self.propose_unchecked(caller, command, idempotency).await
+    }
+
+    /// A new cluster serves requests a moment before it has agreed on its feature level, and then on its version. Requests that
+    /// depend on the level wait for that. If a member is absent they stop waiting, and are proposed at level 1.
+    async fn wait_for_first_level(&self) {
+        let shared = &self.shared;
+        // The simulator has no timers for tasks.
+        if shared.host.simulator.is_some() {
+            return;
+        }
+        let until_ms = *self.level_deadline_ms.get_or_init(|| shared.now_ms() + FIRST_LEVEL_WAIT_MS);
+        while shared.now_ms() < until_ms && self.agreed() == version::Agreed::FIRST {
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
     }
 
     /// When a request does not fit, the alarm goes first, as etcd has it: who is refused finds the alarm raised.

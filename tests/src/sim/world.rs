@@ -372,7 +372,8 @@ impl World {
 
     fn sum_up(&mut self) {
         self.counts.runs = 1;
-        self.counts.levels_agreed = u64::from(self.judge.truth().table().agreed.level - 1);
+        self.counts.levels_agreed =
+            u64::from(self.judge.truth().table().agreed.level.saturating_sub(conclave_server::state::LEVEL));
         self.counts.virtual_ms = self.schedule.now_us() / 1_000;
         self.counts.decided = self.judge.truth().applied().0;
         for machine in &self.machines {

@@ -70,3 +70,13 @@ async fn a_lease_grant_retried_through_any_member_returns_the_first_lease() -> R
     ensure!(ids[..3] == [ids[0]; 3] && ids[3] != ids[0], "{ids:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn the_first_keyed_request_of_a_new_cluster_uses_the_newest_level() -> Result<()> {
+    let cluster = Cluster::start(Kind::Conclave, 1, 1)?;
+    let mut request = tonic::Request::new(nested(0));
+    request.metadata_mut().insert("conclave-idempotency-key", "key".parse()?);
+    Client::connect(&cluster.members[0].url()).await?.kv.txn(request).await?;
+    ensure!(metric(cluster.members[0].client, "conclave_feature_level")? >= 2.0);
+    Ok(())
+}

@@ -464,10 +464,10 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
             _ => None,
         })?;
         let mut entry = entry::Entry::decode(agreed.data.clone()).ok()?;
-        entry.command = Some(entry::Command { kind: Some(Kind::AgreedLevel(entry::AgreedLevel { level: 2 })) });
+        entry.command = Some(entry::Command { kind: Some(Kind::AgreedLevel(entry::AgreedLevel { level: u32::MAX })) });
         entry.header.get_or_insert_default().proposer_term = agreed.slot.term.0;
         agreed.data = Bytes::from(entry.encode_to_vec());
-        agreed.level = 2;
+        agreed.level = u32::MAX;
         agreed.slot.index = agreed.slot.index.next();
         let history: History = history.into_iter().take(place + 1).collect();
         and_then(history, [Seen::Decided(Box::new(agreed))])
