@@ -63,7 +63,7 @@ struct Copied {
     bytes: usize,
     /// How far it is.
     revision: i64,
-    /// When one of its keys changed last.
+    /// Rises whenever a key changes, even if a restore has lowered the revision.
     changed: i64,
     /// Why it goes no further.
     failed: Option<Error>,
@@ -71,22 +71,21 @@ struct Copied {
 
 impl Copied {
     fn replace(&mut self, listing: Listing) {
-        if listing.revision < self.revision {
-            return;
-        }
+        // Listings are linearizable, so a lower revision means that the cluster was restored.
         self.bytes = listing.kvs.iter().map(size).sum();
         self.kvs = listing.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        (self.revision, self.changed) = (listing.revision, listing.revision);
+        (self.revision, self.changed) = (listing.revision, listing.revision.max(self.changed + 1));
     }
 
     fn apply(&mut self, changes: Changes) {
+        let changed = changes.revision.max(self.changed + 1);
         for event in changes.events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
             let (key, added) = (kv.key.clone(), if is_put { size(&kv) } else { 0 });
             let former = if is_put { self.kvs.insert(key, kv) } else { self.kvs.remove(&key) };
             self.bytes = self.bytes + added - former.as_ref().map_or(0, size);
-            self.changed = changes.revision;
+            self.changed = changed;
         }
         self.revision = self.revision.max(changes.revision);
     }
@@ -243,7 +242,7 @@ impl Shared {
     /// Until something is wrong that waiting does not mend.
     async fn follow(&self) -> Error {
         loop {
-            let mut watcher = self.client.watch(self.keys.clone(), locked(&self.copy).revision + 1);
+            let mut watcher = self.client.watch(self.keys.clone(), locked(&self.copy).revision + 1).after_listing();
             loop {
                 match self.next(&mut watcher).await {
                     Ok(changes) => {
@@ -288,6 +287,9 @@ impl Shared {
         loop {
             match self.client.list_within(&self.keys, self.max_bytes).await {
                 Ok(listing) => {
+                    if listing.revision < locked(&self.copy).revision {
+                        self.wanted.send_replace(0);
+                    }
                     locked(&self.copy).replace(listing);
                     self.news.send_replace(());
                     return Ok(());
@@ -326,6 +328,6 @@ mod tests {
         copy.apply(Changes { events: Vec::new(), revision: 9 });
         assert_eq!((copy.revision, copy.changed), (9, 7), "nothing changed, and that is known");
         copy.replace(Listing { kvs: Vec::new(), revision: 8 });
-        assert_eq!((copy.kvs.len(), copy.revision), (1, 9), "a member that lags does not take it back");
+        assert_eq!((copy.kvs.len(), copy.revision), (0, 8), "the copy follows a restored cluster");
     }
 }

@@ -1,4 +1,6 @@
-//! Following changes, over any number of connections, none missed and none told twice.
+//! Watches that survive reconnections and deliver each change exactly once.
+
+mod continuity;
 
 use conclave_proto::{
     conclave::v1 as own,
@@ -14,6 +16,7 @@ use crate::{
     Client, Error, Keys,
     call::{Fate, Link, is_broken, judge, messages},
 };
+use continuity::Observed;
 
 /// What happened up to a revision. Without events it says that nothing did.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +34,8 @@ pub struct Watcher {
     /// From where on; 0 for now.
     next: i64,
     stream: Option<Stream>,
+    fail_on_disconnect: bool,
+    observed: Option<Observed>,
 }
 
 /// By which service the stream was opened.
@@ -43,6 +48,8 @@ struct Stream {
     out: Out,
     answers: Streaming<WatchResponse>,
     link: Link,
+    /// Whether the server is known to have the history that earlier streams delivered.
+    is_checked: bool,
 }
 
 impl Client {
@@ -50,7 +57,16 @@ impl Client {
     #[must_use]
     pub fn watch(&self, keys: Keys, revision: i64) -> Watcher {
         let (also, keys_only) = (Vec::new(), false);
-        Watcher { client: self.clone(), keys, also, keys_only, next: revision.max(0), stream: None }
+        Watcher {
+            client: self.clone(),
+            keys,
+            also,
+            keys_only,
+            next: revision.max(0),
+            stream: None,
+            fail_on_disconnect: false,
+            observed: None,
+        }
     }
 }
 
@@ -70,28 +86,55 @@ impl Watcher {
         self
     }
 
-    /// The next changes, in order. May be given up at any time and asked again.
+    /// Makes [`next`](Self::next) return [`Error::Unreachable`] each time the stream ends, instead of reconnecting
+    /// silently. Use it to validate your own state after an interruption. The following call reconnects.
+    #[must_use]
+    pub fn fail_on_disconnect(mut self) -> Self {
+        self.fail_on_disconnect = true;
+        self
+    }
+
+    /// Declares that the caller has read the range at the revision before the first watched one, so that even the first
+    /// connection detects a cluster that has gone back.
+    pub(crate) fn after_listing(mut self) -> Self {
+        self.observed = Some(Observed::at(self.next - 1));
+        self
+    }
+
+    /// Returns the next changes, in order. This method is cancel safe.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if history does not go back so far: read the range again and go on from there. What any call may come to.
+    /// [`Error::Compacted`] if the cluster no longer has the history that this watcher follows: read the range again and
+    /// watch from there. This includes a cluster that was restored or replaced, whose revision may be lower than before.
+    /// Also the errors of any other call.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            let answers = match &mut self.stream {
-                Some(stream) => &mut stream.answers,
-                None => &mut self.open().await?.answers,
+            let Some(stream) = &mut self.stream else {
+                self.open().await?;
+                continue;
             };
-            let answer = match answers.message().await {
+            if let Some(observed) = self.observed.as_ref().filter(|_| !stream.is_checked) {
+                observed.check(self.client.range(observed.probe(&self.keys)).await)?;
+            }
+            stream.is_checked = true;
+            let answer = match stream.answers.message().await {
                 Ok(Some(answer)) => answer,
-                Ok(None) => {
-                    self.stream = None;
-                    continue;
-                }
-                Err(status) => {
-                    self.mend(&status)?;
+                ended => {
+                    let endpoint = self.client.endpoint(stream.link.at).to_owned();
+                    match ended {
+                        Err(status) => self.mend(&status)?,
+                        Ok(_) => self.stream = None,
+                    }
+                    if self.fail_on_disconnect {
+                        return Err(Error::Unreachable { endpoint, why: "the watch stream ended".to_owned() });
+                    }
                     continue;
                 }
             };
             let revision = answer.header.unwrap_or_default().revision;
+            if !answer.canceled {
+                self.observed.get_or_insert_default().record(&answer, self.next, self.keys_only);
+            }
             if answer.canceled {
                 if answer.compact_revision > 0 {
                     self.stream = None;
@@ -131,7 +174,7 @@ impl Watcher {
         }
     }
 
-    async fn open(&mut self) -> Result<&mut Stream, Error> {
+    async fn open(&mut self) -> Result<(), Error> {
         let create = WatchCreateRequest {
             key: self.keys.key.clone(),
             range_end: self.keys.end.clone(),
@@ -151,7 +194,8 @@ impl Watcher {
             let opened = client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;
             (opened.0, Out::Own(opened.1), opened.2)
         };
-        Ok(self.stream.insert(Stream { out, answers, link }))
+        self.stream = Some(Stream { out, answers, link, is_checked: false });
+        Ok(())
     }
 
     /// The stream is over; the next one goes elsewhere, or there will be none.

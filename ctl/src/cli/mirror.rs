@@ -28,9 +28,9 @@ Examples:
   conclavectl mirror --endpoints=old1:2379,old2:2379 new1:2379,new2:2379
   conclavectl mirror --endpoints=old1:2379,old2:2379 new1:2379,new2:2379 --finish
 
-Either side is etcd or Conclave. Started again, it goes on where it was; if the source has compacted that away, it compares all keys
-and deletes what is gone. Nobody else is to write below the prefix there. Revisions are the destination's own, and users are not
-copied: `conclavectl import` keeps both.")]
+Each side can be etcd or Conclave. After a restart or a lost connection, the mirror compares all keys, repairs any
+differences and continues from its checkpoint. It exits if the source has gone back to a revision before the checkpoint.
+Other clients must not write under the destination prefix. Revisions and users are not copied; `conclavectl import` keeps both.")]
 pub(crate) struct Mirror {
     #[command(flatten)]
     pub(crate) ends: Ends,

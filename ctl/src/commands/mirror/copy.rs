@@ -52,10 +52,11 @@ impl Mirror {
         [&self.renamed[..], &key[self.prefix.len()..]].concat().into()
     }
 
-    /// Everything as it is at one revision, which is given back.
-    pub(super) async fn copy(&mut self, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
-        let (mut here, mut there, mut progress) = (below(&self.prefix), below(&self.renamed), Progress::new());
-        self.destination.write(Changes::new(), 0).await?;
+    /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
+    pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
+        let mut here = RangeRequest { revision, ..below(&self.prefix) };
+        let (mut there, mut progress) = (below(&self.renamed), Progress::new());
+        self.destination.write(Changes::new(), revision).await?;
         loop {
             let page = self.source.range(here.clone()).await?;
             progress.say(|| format!("{} keys to go", page.count));
@@ -74,7 +75,7 @@ impl Mirror {
             if self.destination.is_claimed() {
                 self.compare(RangeRequest { range_end: range_end.clone(), ..there.clone() }, &mut wanted).await?;
             }
-            self.destination.write(wanted, if next.is_some() { 0 } else { here.revision }).await?;
+            self.destination.write(wanted, if next.is_some() { revision } else { here.revision }).await?;
             let Some(next) = next else { break };
             (here.key, there.key) = (next, range_end);
         }
@@ -94,7 +95,7 @@ impl Mirror {
                     Some(_) => {}
                 }
             }
-            self.destination.write(stray, 0).await?;
+            self.destination.write(stray, self.destination.revision()).await?;
             let Some(next) = next else { return Ok(()) };
             range.key = next;
         }
@@ -103,6 +104,9 @@ impl Mirror {
     /// `report` makes a line of how many changes were copied, and up to which revision.
     pub(super) async fn follow(&mut self, from: i64, report: fn(u64, i64) -> String) -> Result<Infallible, Error> {
         let mut watcher = self.source.watch(Keys::prefix(self.prefix.clone()), from);
+        if self.destination.is_claimed() {
+            watcher = watcher.fail_on_disconnect();
+        }
         let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT, REPORT);
         loop {
             tokio::select! {

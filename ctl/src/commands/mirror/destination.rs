@@ -134,7 +134,7 @@ impl Destination {
         loop {
             match self.attempt(success.clone(), revision).await {
                 Err(Error::Unknown(why)) if attempts.next().is_some() => {
-                    eprintln!("Warning: written again, because nobody knows whether it was done: {why}");
+                    eprintln!("Warning: retrying a write with an unknown outcome: {why}");
                 }
                 done => return done,
             }
@@ -156,7 +156,7 @@ impl Destination {
         let found =
             self.client.get(key.clone()).await?.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok());
         *stands = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
-        Err(Error::Unknown("an earlier attempt was done after all".to_owned()))
+        Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
     }
 }
 

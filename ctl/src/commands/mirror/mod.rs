@@ -1,12 +1,18 @@
-//! `mirror` and etcdctl's `make-mirror`: the keys of one cluster in another, and each change of them.
+//! `mirror` and etcdctl's `make-mirror`: copy the keys of one cluster to another, and then each change.
 //!
-//! `mirror` keeps a checkpoint at the destination and owns the keys below its prefix there, so it goes on after any break, and
-//! deletes what the source has not. `make-mirror` has neither.
+//! `mirror` keeps a checkpoint at the destination and owns the keys under its prefix there. A cluster ID and a revision do
+//! not identify a history, because the source may have been restored or bootstrapped again. After every interruption the
+//! mirror therefore compares all keys at the checkpoint's revision before it applies later changes.
+//!
+//! `make-mirror` has no checkpoint and cannot repair the destination. It exits if its watcher detects another history.
 
 mod copy;
 mod destination;
 
-use std::{convert::Infallible, time::Duration};
+use std::{
+    convert::Infallible,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use conclave_client::Error;
@@ -24,6 +30,8 @@ use destination::{Checkpoint, Destination};
 /// Attempts in a row that copy nothing, and the pause between them: some ten minutes with their time-outs.
 const ATTEMPTS: u32 = 100;
 const PAUSE: Duration = Duration::from_secs(1);
+/// A connection that lasted this long does not count as a failed attempt, even if there was nothing to copy.
+const HEALTHY: Duration = Duration::from_secs(50);
 
 async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(Mirror, Leases), Failure> {
     let [destination] = &ends.args[..] else {
@@ -58,7 +66,7 @@ pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(),
     let (mut mirror, _) = connect(globals, "make-mirror", args.ends).await?;
     let mut stop = Stop::new()?;
     let work = async {
-        let from = if args.rev > 0 { args.rev } else { mirror.copy(None).await? + 1 };
+        let from = if args.rev > 0 { args.rev } else { mirror.copy(0, None).await? + 1 };
         mirror.follow(from, |copied, _| copied.to_string()).await
     };
     tokio::select! {
@@ -72,13 +80,13 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     let key = args.checkpoint_key.map_or_else(|| [b"__conclave/mirror/", &mirror.renamed[..]].concat().into(), bytes);
     take_over(&mut mirror, key, args.overwrite).await?;
     if args.finish {
-        let revision = mirror.copy(Some(&mut leases)).await.map_err(failure)?;
+        let revision = mirror.copy(0, Some(&mut leases)).await.map_err(failure)?;
         mirror.destination.release().await.map_err(failure)?;
         return emit(format!("the destination has the keys and leases of revision {revision}\n").as_bytes());
     }
     let mut stop = Stop::new()?;
     tokio::select! {
-        Err(error) = keep_up(&mut mirror) => Err(failure(error)),
+        Err(failure) = keep_up(&mut mirror) => Err(failure),
         () = stop.asked() => Ok(()),
     }
 }
@@ -94,10 +102,10 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
         let prefix = quote(&mirror.renamed);
         return Err(Failure::new(
             code::ERROR,
-            format!("what the destination has below {prefix} is no mirror of this source"),
+            format!("the destination's keys under {prefix} are not a mirror of this source"),
         )
         .hint(
-            "--overwrite makes it one, and deletes there what the source has not; --dest-prefix names another place.",
+            "Choose another --dest-prefix, or pass --overwrite to replace them and delete keys that the source lacks.",
         ));
     }
     let claimed = mirror.destination.claim(key.clone(), known.unwrap_or(fresh)).await.map_err(failure)?;
@@ -112,43 +120,61 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
     Ok(())
 }
 
-async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Error> {
-    let (mut failed, mut is_lost) = (0, false);
+async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
+    let (mut failed, mut is_compacted, mut reached) = (0, false, 0);
     loop {
-        let before = mirror.destination.copied;
-        let Err(error) = async {
-            if is_lost || mirror.destination.revision() == 0 {
-                mirror.copy(None).await?;
-                is_lost = false;
+        let (before, started) = (mirror.destination.copied, Instant::now());
+        reached = mirror.destination.revision().max(reached);
+        let Err(error) = match mirror.look().await {
+            // The destination may now hold the only copy of the later writes, so the user decides.
+            Ok((source, _)) if source.revision < reached => {
+                let text = format!("the source went back from revision {reached} to {}", source.revision);
+                return Err(Failure::new(code::ERROR, text).hint(
+                    "It was restored or replaced. Restart with --overwrite to make the destination equal to it again.",
+                ));
             }
-            let revision = mirror.destination.revision();
-            let _ = emit(format!("following from revision {revision}\n").as_bytes());
-            mirror
-                .follow(revision + 1, |copied, revision| format!("at revision {revision}, {copied} changes copied"))
-                .await
-        }
-        .await;
-        failed = if mirror.destination.copied > before { 1 } else { failed + 1 };
+            Ok(_) => resume(mirror, &mut is_compacted).await,
+            Err(error) => Err(error),
+        };
+        let was_idle = matches!(error, Error::Unreachable { .. }) && started.elapsed() > HEALTHY;
+        failed = if mirror.destination.copied > before || was_idle { 1 } else { failed + 1 };
         match error {
-            _ if failed == ATTEMPTS => return Err(error),
+            _ if failed == ATTEMPTS => return Err(failure(error)),
             Error::Compacted => {
-                eprintln!("Warning: the source has forgotten changes that were not copied; all keys are compared");
-                is_lost = true;
+                eprintln!("Warning: the source has compacted the checkpoint's revision; comparing all keys");
+                is_compacted = true;
             }
-            Error::Unreachable { .. } | Error::Deadline | Error::Unknown(_) => {
-                eprintln!("Warning: trying again: {error}")
-            }
-            _ => return Err(error),
+            Error::Unreachable { .. } | Error::Deadline | Error::Unknown(_) => eprintln!("Warning: retrying: {error}"),
+            _ => return Err(failure(error)),
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Compares all keys, and then follows changes until the connection to the source ends.
+async fn resume(mirror: &mut Mirror, is_compacted: &mut bool) -> Result<Infallible, Error> {
+    let has_checkpoint = !*is_compacted && mirror.destination.revision() > 0;
+    if !has_checkpoint {
+        mirror.copy(0, None).await?;
+        *is_compacted = false;
+    }
+    let (revision, before) = (mirror.destination.revision(), mirror.destination.copied);
+    let _ = emit(format!("following from revision {revision}\n").as_bytes());
+    if has_checkpoint {
+        mirror.copy(revision, None).await?;
+        if let repaired @ 1.. = mirror.destination.copied - before {
+            eprintln!("Warning: repaired {repaired} keys that differed from the source at revision {revision}");
+        }
+    }
+    mirror.follow(revision + 1, |copied, revision| format!("at revision {revision}, {copied} changes copied")).await
 }
 
 fn failure(error: Error) -> Failure {
     match error {
         Error::Conflict => Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed"),
         Error::Compacted => Failure::new(code::ERROR, error.to_string()).hint(
-            "Changes were forgotten before they could be copied: start again without --rev, which copies everything.",
+            "The source was compacted or restored. Start again without --rev to copy all keys, or use `mirror --overwrite`, \
+             which also deletes obsolete keys.",
         ),
         other => Fault::from(other).into(),
     }
