@@ -11,4 +11,5 @@ mod gateway;
 mod listeners;
 mod maintenance;
 mod metrics;
+mod release;
 mod third_party_clients;

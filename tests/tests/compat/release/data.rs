@@ -1,0 +1,82 @@
+//! Opens each stored form of the release's state, and compares it with the release's own responses.
+
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+
+use anyhow::{Result, ensure};
+use conclave_tests::{
+    json::post,
+    process::{Kind, Options, Server, conclavectl, run_to_end},
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::fixture;
+
+#[derive(Deserialize)]
+struct Expected {
+    /// Gateway path, request and response.
+    reads: Vec<(String, Value, Value)>,
+    /// Command line and output.
+    lookups: BTreeMap<String, String>,
+}
+
+fn ctl(dir: &Path, line: &str) -> Result<String> {
+    let mut command = Command::new(conclavectl()?);
+    command.args(line.split(' ')).current_dir(dir);
+    let ended = run_to_end(command)?;
+    ensure!(ended.status.success(), "{line}: {ended:?}");
+    Ok(ended.stdout)
+}
+
+/// Serves the release's data directory, or the result of a restore command, and checks its content.
+fn check(restore: Option<&str>) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    ensure!(Command::new("tar").arg("-xzf").arg(fixture("data.tar.gz")).current_dir(dir).status()?.success());
+    if let Some(restore) = restore {
+        fs::remove_dir_all(dir.join("default"))?;
+        ctl(dir, &format!("{restore} --data-dir=default --bump-revision=0"))?;
+    }
+    let server = Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join("default")), ..Options::default() })?;
+    let expected: Expected = serde_json::from_slice(&fs::read(fixture("expected.json"))?)?;
+    for (path, request, mut response) in expected.reads {
+        let mut found = post(server.client, &path, &[], &request.to_string())?.value()?;
+        // IDs and terms change with a restore or a restart.
+        for value in [&mut found, &mut response] {
+            value["header"] = value["header"]["revision"].take();
+        }
+        assert_eq!(found, response, "{path} {request}");
+    }
+    let ctl = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));
+    for (line, output) in expected.lookups {
+        assert_eq!(ctl(&line)?, output, "{line}");
+    }
+    assert_eq!(ctl("queue work jobs --count=2 -- cat")?, "first-jobsecond-job");
+    ensure!(ctl("topic consume orders billing --count=1")?.contains("pending"), "the group resumes at its offset");
+    ensure!(ctl("put /limited/two 2").is_err_and(|error| error.to_string().contains("quota")));
+    ctl("lease revoke 7")?;
+    assert_eq!(ctl("get leased")?, "");
+    ctl("auth enable")?;
+    assert_eq!(ctl("--user=root:secret get changed")?, "changed\nthird\n");
+    Ok(())
+}
+
+#[test]
+fn a_data_directory_with_an_unflushed_log_opens() -> Result<()> {
+    check(None)
+}
+
+#[test]
+fn a_snapshot_in_etcd_format_restores() -> Result<()> {
+    check(Some("snapshot restore snapshot.etcd"))
+}
+
+#[test]
+fn a_snapshot_in_native_format_restores() -> Result<()> {
+    check(Some("snapshot restore snapshot.archive"))
+}
+
+#[test]
+fn an_encrypted_backup_restores_with_its_increments() -> Result<()> {
+    check(Some("backup restore --from=backups --encryption-key-file=key"))
+}

@@ -1,0 +1,96 @@
+//! Every released command, flag, route and metric still exists. Each probe is also shown to reject an invented name.
+
+use std::{fs, future::poll_fn, net::TcpStream, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    client::in_time,
+    cluster::{Cluster, eventually},
+    json::{ask, post},
+    process::{Ended, Kind, Options, Server, conclavectl, run_to_end},
+};
+use tonic::{codegen::Service, transport::Channel};
+
+use super::{fixture, get};
+
+/// Never runs the command: a flag that takes the first `--help` as its value leaves the second.
+fn help(words: &[&str], flag: Option<&str>) -> Result<Ended> {
+    let mut command = Command::new(if words[0] == "conclave" { Kind::Conclave.program()? } else { conclavectl()? });
+    command.args(&words[1..]).args(flag).args(["--help", "--help"]);
+    run_to_end(command)
+}
+
+fn accepts(words: &[&str], flag: &str) -> Result<bool> {
+    let stderr = help(words, Some(flag))?.stderr;
+    Ok(!["unknown flag", "unknown shorthand", "not defined", "unexpected argument"]
+        .iter()
+        .any(|text| stderr.contains(text)))
+}
+
+#[test]
+fn commands_and_flags_are_accepted() -> Result<()> {
+    for words in [&["conclave"][..], &["conclave", "gateway", "start"], &["conclavectl", "get"]] {
+        ensure!(!accepts(words, "--invented")? && !accepts(words, "-Z")?, "{words:?}");
+    }
+    ensure!(!help(&["conclavectl", "backup", "invented"], None)?.status.success());
+    for line in fs::read_to_string(fixture("commands.txt"))?.lines() {
+        let (flags, words): (Vec<_>, Vec<_>) = line.split(' ').partition(|word| word.starts_with('-'));
+        let shown = help(&words, None)?;
+        ensure!(shown.status.success(), "{words:?}: {shown:?}");
+        // The help is generated from the parser, so only flags that it does not list need a process of their own.
+        let listed: Vec<_> =
+            shown.stdout.lines().filter_map(|line| line.strip_prefix("      ")?.split([' ', '[']).next()).collect();
+        for flag in flags {
+            ensure!(listed.contains(&flag) || accepts(&words, flag)?, "{words:?} rejects {flag}");
+        }
+    }
+    Ok(())
+}
+
+/// Sends a malformed request, which changes nothing.
+async fn is_served(server: &Server, route: &str) -> Result<bool> {
+    match route.split_once(' ').context("a method and a path")? {
+        ("GET", path) => Ok(ask(TcpStream::connect(server.client)?, "GET", path, &[], "")?.status == 200),
+        ("POST", path) => Ok(![404, 405, 501].contains(&post(server.client, path, &[], "]")?.status)),
+        (_, path) => {
+            let mut channel = Channel::from_shared(server.url())?.connect().await?;
+            let request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+            let request = request.body(tonic::body::Body::new("\0\0\0\0\x01\x07".to_owned()))?;
+            poll_fn(|context| channel.poll_ready(context)).await?;
+            let response = in_time(path, channel.call(request)).await??;
+            let status = tonic::Status::from_header_map(response.headers());
+            Ok(response.status() == 200 && status.is_none_or(|status| status.code() != tonic::Code::Unimplemented))
+        }
+    }
+}
+
+#[tokio::test]
+async fn routes_are_served() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    for route in ["GET /invented", "POST /v3/invented", "GRPC /etcdserverpb.KV/Invented"] {
+        ensure!(!is_served(&server, route).await?, "{route}");
+    }
+    for route in fs::read_to_string(fixture("routes.txt"))?.lines() {
+        ensure!(is_served(&server, route).await.context(route.to_owned())?, "{route} is gone");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn metrics_keep_their_names_and_types() -> Result<()> {
+    let (cluster, released) =
+        (Cluster::unproxied(Kind::Conclave, 3, Vec::new())?, fs::read_to_string(fixture("metrics.txt"))?);
+    // Some metrics appear with their first sample.
+    let first = cluster.members[0].client;
+    post(first, "/v3/kv/put", &[], r#"{"key":"YQ=="}"#)?;
+    ["/health", "/livez", "/readyz"].into_iter().try_for_each(|path| get(first, path).map(drop))?;
+    eventually("complete set of metrics", async || {
+        let pages: String =
+            cluster.members.iter().map(|member| get(member.client, "/metrics")).collect::<Result<_>>()?;
+        let missing: Vec<_> =
+            released.lines().filter(|metric| !pages.contains(&format!("# TYPE {metric}\n"))).collect();
+        ensure!(missing.is_empty(), "missing: {missing:?}");
+        Ok(())
+    })
+    .await
+}

@@ -1,0 +1,218 @@
+#!/usr/bin/env python3
+"""Records the fixtures with the released binaries. Usage: record.py BINARY_DIRECTORY"""
+
+import base64
+import http.client
+import json
+import re
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+COMMIT = "d9c8979"
+OUT = Path(__file__).resolve().parent / COMMIT
+ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
+PAGES = ["/version", "/health", "/livez", "/readyz", "/metrics", "/debug/vars"]
+BACKUP = "--to=backups --encryption-key-file=key --increments-every=1s"
+BEFORE_BACKUP = [
+    "put changed first",
+    "put changed second",
+    "compaction 3",
+    "put deleted gone",
+    "put grüße 世界",
+    "user add root:secret",
+    "user grant-role root root",
+    "queue create jobs",
+    "queue put jobs first-job",
+    "topic create orders --partitions=1 --keep-for=876000h",
+    "topic append orders anna consumed",
+    "topic consume orders billing --count=1",
+]
+AFTER_BACKUP = [
+    "put changed third",
+    "del deleted",
+    "put leased value --lease=7",
+    "role add reader",
+    "role grant-permission reader read /app/ --prefix",
+    "quota set /limited/ --keys=1",
+    "put /limited/one 1",
+    "queue put jobs second-job",
+    "topic append orders anna pending",
+    "ring create users --slots=16",
+    "ring plan users db1 db2 db3",
+    "flag set shop cart 50 --always=anna --never=bert",
+]
+READS: list[tuple[str, object]] = [
+    ("/v3/kv/range", ALL_KEYS),
+    ("/v3/kv/range", {**ALL_KEYS, "revision": 4}),
+    ("/v3/kv/range", {**ALL_KEYS, "revision": 2}),
+    ("/v3/lease/leases", {}),
+    ("/v3/auth/user/get", {"name": "root"}),
+    ("/v3/auth/role/get", {"role": "reader"}),
+]
+LOOKUPS = [
+    f"{command} {name}"
+    for command in ["ring owner users", "flag test shop cart"]
+    for name in ["anna", "bert", "carl", "dora"]
+]
+
+
+def output(*command: str | Path, cwd: Path = OUT.parent) -> str:
+    return subprocess.check_output(command, cwd=cwd, text=True, timeout=60)
+
+
+def wait_for(condition: Callable[[], object]) -> None:
+    for _ in range(600):
+        try:
+            if condition():
+                return
+        except ConnectionError:
+            pass
+        time.sleep(0.1)
+    raise TimeoutError("the condition did not hold within a minute")
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def request(address: str, path: str, body: object = None) -> str:
+    with closing(http.client.HTTPConnection(address, timeout=30)) as connection:
+        if body is None:
+            connection.request("GET", path)
+        else:
+            connection.request("POST", path, json.dumps(body))
+        return connection.getresponse().read().decode()
+
+
+def start(
+    stack: ExitStack, work: Path, *command: str | Path
+) -> "subprocess.Popen[bytes]":
+    """Starts a process that is killed, without a chance to flush, when the stack closes."""
+    process = stack.enter_context(subprocess.Popen(command, cwd=work))
+    stack.callback(process.kill)
+    return process
+
+
+def start_cluster(
+    stack: ExitStack, binaries: Path, work: Path, names: list[str]
+) -> list[str]:
+    members = [(name, free_address(), free_address()) for name in names]
+    initial = ",".join(f"{name}=http://{peer}" for name, _, peer in members)
+    for name, client, peer in members:
+        flags = f"""--name={name} --data-dir={name} --initial-cluster={initial}
+            --listen-client-urls=http://{client} --advertise-client-urls=http://{client}
+            --listen-peer-urls=http://{peer} --initial-advertise-peer-urls=http://{peer}
+            --log-segment-bytes=4194304 --log-level=error"""
+        start(stack, work, binaries / "conclave", *flags.split())
+    clients = [client for _, client, _ in members]
+    wait_for(lambda: all('"true"' in request(one, "/health") for one in clients))
+    return clients
+
+
+def write_lines(name: str, lines: list[str]) -> None:
+    (OUT / name).write_text("".join(f"{line}\n" for line in lines))
+
+
+def record_data(binaries: Path, work: Path) -> None:
+    def ctl(line: str) -> str:
+        return output(
+            binaries / "conclavectl", f"--endpoints={address}", *line.split(), cwd=work
+        )
+
+    (work / "backups").mkdir()
+    (work / "key").write_bytes(base64.b64encode(bytes(32)))
+    with ExitStack() as stack:
+        [address] = start_cluster(stack, binaries, work, ["default"])
+        for line in BEFORE_BACKUP:
+            ctl(line)
+        # Flushes the store, so that the directory has table files as well as an unflushed log.
+        ctl("defrag")
+        time.sleep(3)  # The compaction schedules another flush.
+        run = f"--endpoints={address} backup run {BACKUP}".split()
+        schedule = start(stack, work, binaries / "conclavectl", *run)
+        wait_for(lambda: list(work.glob("backups/*.json")))
+        request(address, "/v3/lease/grant", {"ID": 7, "TTL": 86400})
+        wait_for(lambda: len(list(work.glob("backups/increments/*"))) > 1)
+        for line in AFTER_BACKUP:
+            ctl(line)
+        schedule.terminate()
+        assert schedule.wait(60) == 0
+        ctl("snapshot save snapshot.etcd")
+        ctl("snapshot save snapshot.archive --archive")
+        reads = [
+            [path, body, json.loads(request(address, path, body))]
+            for path, body in READS
+        ]
+        expected = {"reads": reads, "lookups": {line: ctl(line) for line in LOOKUPS}}
+    (OUT / "expected.json").write_text(json.dumps(expected) + "\n")
+    flushed = ctl("debug store default")
+    assert "User(" in flushed and "Role(" not in flushed, "only the log holds the role"
+    with tarfile.open(OUT / "data.tar.gz", "w:gz") as archive:
+        for path in sorted(work.rglob("*")):
+            # Reserved space and RocksDB's diagnostics hold no data.
+            if not path.name.startswith(("ballast", "LOG")):
+                archive.add(path, path.relative_to(work), recursive=False)
+
+
+def commands(binaries: Path, words: list[str], inherited: set[str]) -> list[str]:
+    """Returns a line for this command and for each subcommand, with its flags."""
+    text = output(
+        binaries / words[0],
+        *words[1:],
+        "--help=all" if words == ["conclave"] else "--help",
+    )
+    found = re.findall(
+        r"^(?:  |      )(?:(-\w), )?(--[\w-]+)(?=$|\[| [A-Z< ]| [\w-]+\|)",
+        text,
+        re.MULTILINE,
+    )
+    flags = {flag for pair in found for flag in pair} - {"", "-h", "--help"}
+    lines = [" ".join(words + sorted(flags - inherited))]
+    section = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    for name in re.findall(r"^  ([\w-]+)", section, re.MULTILINE):
+        if name != "help":
+            lines += commands(binaries, [*words, name], inherited | flags)
+    return lines
+
+
+def record_interfaces(binaries: Path, work: Path) -> None:
+    roots = ["conclave", "conclave gateway", "conclave grpc-proxy", "conclavectl"]
+    write_lines(
+        "commands.txt",
+        [line for root in roots for line in commands(binaries, root.split(), set())],
+    )
+    with ExitStack() as stack:
+        members = start_cluster(stack, binaries, work, ["m1", "m2", "m3"])
+        request(members[0], "/v3/kv/put", {"key": "YQ=="})
+        for page in PAGES:
+            request(members[0], page)
+        wait_for(
+            lambda: "round_trip_time_seconds_bucket" in request(members[0], "/metrics")
+        )
+        metrics = "".join(request(member, "/metrics") for member in members)
+    write_lines(
+        "metrics.txt", sorted(set(re.findall(r"^# TYPE (.*)", metrics, re.MULTILINE)))
+    )
+    gateway = output("git", "show", f"{COMMIT}:server/src/gateway/golden/routes")
+    calls = re.findall(r'grpc_method="(\w+)",grpc_service="([\w.]+)"', metrics)
+    routes = [f"GET {page}" for page in PAGES]
+    routes += [f"POST {line.split()[0]}" for line in gateway.splitlines()]
+    routes += sorted({f"GRPC /{service}/{method}" for method, service in calls})
+    write_lines("routes.txt", routes)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    OUT.mkdir(exist_ok=True)
+    for record in [record_data, record_interfaces]:
+        with tempfile.TemporaryDirectory() as directory:
+            record(Path(sys.argv[1]).resolve(), Path(directory))
