@@ -117,6 +117,24 @@ pub enum Mutant {
     LockOfTheDead,
     /// A cancelled attempt to acquire a lock deletes the key although another attempt was granted it.
     CleanupDeletesGrantedKey,
+    /// A restore starts from the newest full backup, although an older one reaches further with its increments.
+    RestoreSkipsIncrements,
+    /// Pruning deletes the full backup that the latest increments need.
+    PruneDeletesChainBase,
+    /// Backups of a cluster that was bootstrapped again displace those of the lost cluster with the same ID.
+    ClusterIdIsHistory,
+    /// A backup that fails verification stays listed as good.
+    ManifestBeforeVerify,
+    /// `AWS_ENDPOINT_URL_S3` overrides `--store-endpoint`.
+    EnvironmentEndpointWins,
+    /// Requests to an object store are retried six times, not for the whole time budget.
+    StoreRetriesEndEarly,
+    /// A foreign key with an unusual name fails the listing of a bucket.
+    ForeignKeyBreaksListing,
+    /// An environment variable that is not UTF-8 makes backup commands panic.
+    NonUtf8EnvironmentPanics,
+    /// A watcher resumes on a cluster that was restored to an earlier state. It is in `client/src/watch/`.
+    WatchIgnoresRestore,
     /// The client library sends a write again that may have been done, to a server that does not know it again (as jetcd
     /// did). Its line is in `client/src/call.rs`.
     WriteSentAgain,
@@ -126,7 +144,7 @@ pub enum Mutant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finder {
     Simulator,
-    /// A unit test of the server or of the client library.
+    /// A unit test of the server, the client library or conclavectl.
     Test(&'static str),
 }
 
@@ -181,6 +199,15 @@ impl Mutant {
         Self::FromKeyUnasked,
         Self::LockOfTheDead,
         Self::CleanupDeletesGrantedKey,
+        Self::RestoreSkipsIncrements,
+        Self::PruneDeletesChainBase,
+        Self::ClusterIdIsHistory,
+        Self::ManifestBeforeVerify,
+        Self::EnvironmentEndpointWins,
+        Self::StoreRetriesEndEarly,
+        Self::ForeignKeyBreaksListing,
+        Self::NonUtf8EnvironmentPanics,
+        Self::WatchIgnoresRestore,
         Self::WriteSentAgain,
     ];
 
@@ -202,6 +229,21 @@ impl Mutant {
             Self::DeepTxnUnreadable => Finder::Test("state::tests::nesting::every_decodable_txn_replays"),
             Self::EntryExceedsSegment => Finder::Test("node::log::tests::entries_larger_than_a_segment_are_stored"),
             Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_a_right_to_all_that_it_tells"),
+            Self::RestoreSkipsIncrements => {
+                Finder::Test("backup::tests::histories::restore_uses_increments_past_a_manual_backup")
+            }
+            Self::PruneDeletesChainBase => {
+                Finder::Test("backup::tests::histories::prune_keeps_the_base_of_a_live_chain")
+            }
+            Self::ClusterIdIsHistory => Finder::Test("backup::tests::histories::a_new_bootstrap_displaces_nothing"),
+            Self::ManifestBeforeVerify => Finder::Test("backup::tests::stores::failed_verification_writes_no_manifest"),
+            Self::EnvironmentEndpointWins => {
+                Finder::Test("backup::tests::stores::the_endpoint_flag_overrides_the_environment")
+            }
+            Self::StoreRetriesEndEarly => Finder::Test("backup::tests::stores::retries_outlast_throttling"),
+            Self::ForeignKeyBreaksListing => Finder::Test("backup::tests::stores::listings_ignore_foreign_keys"),
+            Self::NonUtf8EnvironmentPanics => Finder::Test("backup::tests::stores::non_utf8_variables_are_ignored"),
+            Self::WatchIgnoresRestore => Finder::Test("watch::continuity::tests::a_different_history_is_detected"),
             Self::LockOfTheDead => Finder::Test("api::tests::lines::who_lost_its_lease_has_no_turn"),
             Self::CleanupDeletesGrantedKey => {
                 Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")

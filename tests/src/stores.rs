@@ -120,6 +120,12 @@ impl Store {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
+    /// The address that it listens on.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Where it keeps what it has, if on disk.
     #[must_use]
     pub fn objects(&self) -> PathBuf {

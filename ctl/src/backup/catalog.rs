@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use object_store::ObjectMeta;
 use tokio::task::JoinSet;
 
 use super::{
     manifest::{MAX_BYTES, Manifest, Unread},
     name::{Name, Part},
-    place::Place,
+    place::{Listed, Place},
 };
 use crate::failure::{Failure, code};
 
@@ -37,14 +36,13 @@ pub(crate) struct Catalog {
 /// What was listed of one name.
 #[derive(Debug, Default)]
 struct Parts {
-    archive: Option<ObjectMeta>,
-    manifest: Option<ObjectMeta>,
+    archive: Option<Listed>,
+    manifest: Option<Listed>,
 }
 
 async fn parts(place: &Place) -> Result<BTreeMap<Name, Parts>, Failure> {
     let mut found: BTreeMap<Name, Parts> = BTreeMap::new();
-    for object in place.list().await? {
-        let Some((name, part)) = object.location.filename().and_then(Name::of_object) else { continue };
+    for ((name, part), object) in place.list(Name::of_object).await? {
         let parts = found.entry(name).or_default();
         match part {
             Part::Archive => parts.archive = Some(object),
@@ -52,7 +50,7 @@ async fn parts(place: &Place) -> Result<BTreeMap<Name, Parts>, Failure> {
         }
         if found.len() > MOST {
             let text = format!("{} holds more than {MOST} backups", place.shown());
-            return Err(Failure::new(code::ERROR, text).hint("Delete old ones there, then have `backup prune` do it."));
+            return Err(Failure::new(code::ERROR, text).hint("Delete old backups, then run `backup prune` regularly."));
         }
     }
     Ok(found)
@@ -91,19 +89,6 @@ pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
     Ok(catalog)
 }
 
-/// The newest backup that can be used as far as a look shows.
-pub(crate) async fn newest(place: &Place) -> Result<Option<Manifest>, Failure> {
-    for (name, parts) in parts(place).await?.into_iter().rev() {
-        if parts.manifest.is_none() {
-            continue;
-        }
-        if let Some(Ok(manifest)) = manifest(place, &name, parts.archive.map(|archive| archive.size)).await? {
-            return Ok(Some(manifest));
-        }
-    }
-    Ok(None)
-}
-
 /// The manifest of a backup of this name, or what is wrong with it. Nothing: there is no such backup.
 pub(crate) async fn named(place: &Place, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
     let archive = place.look(&name.object(Part::Archive)).await?.map(|object| object.bytes);
@@ -123,8 +108,11 @@ async fn manifest(
     let bytes = if object.bytes == 0 {
         bytes::Bytes::new()
     } else {
-        let read = place.piece(&object, 0, object.bytes).await;
-        read.map_err(|error| place.failed(super::trouble::Doing::Reading, &error))?
+        match place.piece(&object, 0, object.bytes).await {
+            // A concurrent prune has just deleted it.
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            read => read.map_err(|error| place.failed(super::trouble::Doing::Reading, &error))?,
+        }
     };
     let manifest = match Manifest::decode(name, &bytes) {
         Ok(manifest) => manifest,
@@ -132,8 +120,8 @@ async fn manifest(
     };
     Ok(Some(match archive {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
-        Some(bytes) => Err(format!("its archive has {bytes} bytes, and had {}", manifest.archive.bytes)),
-        None => Err("its archive is not there".to_owned()),
+        Some(bytes) => Err(format!("its archive has {bytes} bytes instead of {}", manifest.archive.bytes)),
+        None => Err("its archive is missing".to_owned()),
     }))
 }
 

@@ -16,7 +16,7 @@ use conclave_server::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, enc
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use super::{Catalog, Manifest, Place, retention::UNFINISHED, trouble::Doing};
+use super::{Manifest, Place, trouble::Doing};
 use crate::failure::{Failure, code};
 
 const FOLDER: &str = "increments";
@@ -48,7 +48,7 @@ fn mark(entry: &LogEntry) -> u64 {
 }
 
 impl Increment {
-    fn parse(name: &str) -> Option<Self> {
+    pub(super) fn parse(name: &str) -> Option<Self> {
         let [chain, last, time, revision, mark] = name.strip_suffix(".increment")?.split('-').collect::<Vec<_>>()[..]
         else {
             return None;
@@ -81,7 +81,12 @@ impl Increment {
         let (place, name) = (place.below(FOLDER), self.to_string());
         let stored = place.create(&name, place.keys.sealer().pass(encode_increment(answer).into(), true).into()).await;
         // By an attempt whose answer was lost: the same name is the same entries, however they were encrypted.
-        if stored.is_err() && matches!(place.look(&name).await, Ok(Some(_))) { Ok(()) } else { stored }
+        if stored.is_err() && place.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
+    }
+
+    /// Returns whether it existed.
+    pub(super) async fn delete(&self, place: &Place) -> Result<bool, Failure> {
+        place.below(FOLDER).delete(&self.to_string()).await
     }
 
     /// With the index of its first entry.
@@ -89,20 +94,19 @@ impl Increment {
         let bad = |why: &dyn fmt::Display| self.bad(&place, why);
         let object =
             place.look(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
-        let object = object.ok_or_else(|| bad(&"it is gone, empty or too long"))?;
+        let object = object.ok_or_else(|| bad(&"it is missing, empty or too large"))?;
         let stored =
             place.piece(&object, 0, object.bytes).await.map_err(|error| place.failed(Doing::Reading, &error))?;
         let bytes = place.keys.opener().pass(stored, true).map_err(|why| bad(&why))?;
         let entries = decode_increment(&mut &bytes[..]).map_err(|why| bad(&why))?.entries;
         if entries.last().map(mark) != Some(self.mark) {
-            return Err(bad(&"it is another one than its name says"));
+            return Err(bad(&"its content does not match its name"));
         }
         Ok((entries[0].index, bytes))
     }
 
     fn bad(&self, place: &Place, why: &dyn fmt::Display) -> Failure {
         Failure::new(code::ERROR, format!("{self} in {}: {why}", place.shown()))
-            .hint("What lies in front of it can be restored with --to-revision, and a backup alone by its name.")
     }
 }
 
@@ -111,11 +115,23 @@ pub(crate) struct Chains(Vec<Increment>);
 
 impl Chains {
     pub(crate) async fn list(place: &Place) -> Result<Self, Failure> {
-        let listed = place.below(FOLDER).list().await?;
-        let mut all: Vec<_> =
-            listed.iter().filter_map(|object| Increment::parse(object.location.filename()?)).collect();
+        let listed = place.below(FOLDER).list(Increment::parse).await?;
+        Ok(Self::new(listed.into_iter().map(|(increment, _)| increment).collect()))
+    }
+
+    pub(super) fn new(mut all: Vec<Increment>) -> Self {
         all.sort_unstable();
-        Ok(Self(all))
+        Self(all)
+    }
+
+    /// Each chain; none is empty.
+    pub(super) fn all(&self) -> impl Iterator<Item = &[Increment]> {
+        self.0.chunk_by(|a, b| a.chain == b.chain)
+    }
+
+    /// The last increment of each chain.
+    pub(super) fn ends(&self) -> impl Iterator<Item = Increment> {
+        self.all().filter_map(|chain| chain.last().copied())
     }
 
     /// The chain that a backup names.
@@ -144,31 +160,12 @@ impl Chains {
             let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
             Failure::new(
                 code::ERROR,
-                format!("what is stored behind {} ends at revision {revision}, {time}", backup.name),
+                format!("the data that is restorable from {} ends at revision {revision}, {time}", backup.name),
             )
             .hint(format!(
-                "--to-revision={revision} restores that. `backup run --increments-every` stores what happens."
+                "--to-revision={revision} restores that point. `backup run --increments-every` stores the writes between backups."
             ))
         })
-    }
-
-    /// Deletes those that lie behind no backup, and says how many. While one is damaged nobody knows which those are.
-    pub(crate) async fn sweep(&self, place: &Place, catalog: &Catalog, now: DateTime<Utc>) -> Result<usize, Failure> {
-        let (place, mut gone) = (place.below(FOLDER), 0);
-        for chain in
-            self.0.chunk_by(|a, b| a.chain == b.chain).filter(|_| catalog.good().count() == catalog.backups.len())
-        {
-            let end = chain[chain.len() - 1];
-            let oldest =
-                catalog.good().filter(|backup| backup.chain == Some(end.chain())).map(|backup| backup.index).min();
-            // A chain goes on from its last one, and begins before its first backup is there.
-            let needed =
-                oldest.map_or(if now - end.time >= UNFINISHED { u64::MAX } else { 0 }, |index| index.min(end.last));
-            for one in chain.iter().take_while(|one| one.last < needed) {
-                gone += usize::from(place.delete(&one.to_string()).await?);
-            }
-        }
-        Ok(gone)
     }
 }
 
@@ -193,12 +190,20 @@ pub(crate) async fn read_increments(
 ) -> Result<(), Failure> {
     let mut later = increments.iter().map(|one| tokio::spawn(one.read(place.below(FOLDER))));
     let (mut under_way, mut reached) = (VecDeque::from_iter(later.by_ref().take(AT_ONCE)), backup.index);
+    let mut intact = backup.revision;
     for one in increments {
-        let next = under_way.pop_front().expect("each is asked for before its turn");
-        let (first, bytes) = next.await.expect("it does not panic and is not aborted")?;
+        let explain = |failure: Failure| {
+            let last = increments.last().map_or(intact, |last| last.revision);
+            failure.hint(format!(
+                "Restoring with --to-revision={intact} avoids this increment, and leaves out the later writes up to revision {last}."
+            ))
+        };
+        let next = under_way.pop_front().expect("each is requested before its turn");
+        let (first, bytes) = next.await.expect("it does not panic and is not aborted").map_err(explain)?;
         if first > std::mem::replace(&mut reached, one.last) {
-            return Err(one.bad(place, &"the one in front of it is missing"));
+            return Err(explain(one.bad(place, &"the preceding increment is missing")));
         }
+        intact = intact.max(one.revision);
         under_way.extend(later.next());
         each(&bytes)?;
     }

@@ -38,11 +38,11 @@ impl fmt::Debug for Keys {
 /// Why an object is not read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Locked {
-    #[error("it is not encrypted in a way that this version knows")]
+    #[error("this version does not support its encryption format")]
     Format,
     #[error("it was encrypted with a key that --encryption-key-file does not have")]
     Key,
-    #[error("it was altered or cut after it was encrypted")]
+    #[error("it was altered or truncated after it was encrypted")]
     Altered,
 }
 
@@ -54,9 +54,12 @@ impl Keys {
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
         let text = std::fs::read_to_string(file).map_err(|error| bad(&error))?;
-        let keys: Option<Arc<[Key]>> =
-            text.split_whitespace().map(|key| STANDARD.decode(key).ok()?.try_into().ok()).collect();
-        keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| bad(&"each line is to be 32 bytes in base64"))
+        let keys: Option<Arc<[Key]>> = text
+            .trim_start_matches('\u{feff}')
+            .split_whitespace()
+            .map(|key| STANDARD.decode(key).ok()?.try_into().ok())
+            .collect();
+        keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| bad(&"each line must be 32 bytes in base64"))
     }
 
     pub(super) fn are_given(&self) -> bool {

@@ -34,6 +34,12 @@ pub(crate) struct Manifest {
     /// The increments that go on behind it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) chain: Option<String>,
+    /// Random fingerprints of the cluster's data directories. Backups that share one come from the same bootstrap.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lineage: Vec<String>,
+    /// Taken with `--consistency=s`, so it may hold less than an earlier backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) serializable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,16 +65,18 @@ pub(super) struct Facts {
     pub(super) sha256: String,
     pub(super) encrypted: bool,
     pub(super) chain: Option<String>,
+    pub(super) lineage: Vec<String>,
+    pub(super) serializable: bool,
 }
 
 /// Why a manifest says nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unread {
-    #[error("its manifest is no manifest of a backup")]
+    #[error("its manifest is not valid")]
     NotOne,
     #[error("its manifest has version {0}, and this program reads version {VERSION}")]
     Version(u32),
-    #[error("its manifest speaks of another backup")]
+    #[error("its manifest describes another backup")]
     Another,
 }
 
@@ -78,6 +86,8 @@ impl Manifest {
             format: FORMAT.to_owned(),
             version: if facts.encrypted { VERSION } else { PLAIN },
             chain: facts.chain,
+            lineage: facts.lineage,
+            serializable: facts.serializable,
             name: name.to_string(),
             created: facts.created.trunc_subsecs(0),
             created_by: concat!("conclavectl ", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -90,6 +100,10 @@ impl Manifest {
             keys: facts.keys,
             archive: Archive { object: name.object(Part::Archive), bytes: facts.bytes, sha256: facts.sha256 },
         }
+    }
+
+    pub(crate) fn parsed_name(&self) -> Name {
+        Name::parse(&self.name).expect("checked when the manifest was created or decoded")
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
@@ -113,6 +127,7 @@ impl Manifest {
             format: String,
             version: u32,
         }
+        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         let head: Head = serde_json::from_slice(bytes).map_err(|_| Unread::NotOne)?;
         if head.format != FORMAT || head.version == 0 {
             return Err(Unread::NotOne);
@@ -147,6 +162,8 @@ pub(super) fn sample() -> (Name, Manifest) {
             sha256: "ab".repeat(32),
             encrypted: false,
             chain: None,
+            lineage: Vec::new(),
+            serializable: false,
         },
     );
     (name, manifest)

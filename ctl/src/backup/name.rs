@@ -60,6 +60,13 @@ impl Name {
         Some((Self::parse(name)?, part))
     }
 
+    /// The start time and revision of the backup, which are known even if its manifest is damaged.
+    pub(super) fn time_and_revision(&self) -> (DateTime<Utc>, i64) {
+        let (time, rest) = self.0[PREFIX.len()..].split_at(TIME_LENGTH);
+        let time = NaiveDateTime::parse_from_str(time, TIME).expect("checked by parse");
+        (time.and_utc(), rest[1..=REVISION_LENGTH].parse().unwrap_or(i64::MAX))
+    }
+
     pub(super) fn object(&self, part: Part) -> String {
         let end = match part {
             Part::Archive => ARCHIVE,

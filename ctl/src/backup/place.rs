@@ -1,40 +1,30 @@
-//! Where backups are: a folder, or a bucket of S3, GCS or Azure, and the part of it that is theirs.
-//!
-//! Who asks is taken from the environment, under the names that each cloud's own tools use.
+//! A backup location: a directory, or a prefix in an S3, GCS or Azure bucket.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use object_store::{
-    BackoffConfig, Certificate, ClientConfigKey, ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMode, PutOptions, PutPayload, RetryConfig, aws::AmazonS3Builder, azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
+    GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, aws::AmazonS3Builder,
+    azure::MicrosoftAzureBuilder, gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
 };
 use url::Url;
 
 use super::{
-    Keys, Manifest,
+    Access, Keys, Manifest,
     trouble::{self, Doing},
 };
 use crate::failure::{Failure, code};
 
-/// For one request with its answer: a part of 8 MiB takes this long at 70 kB a second.
-const REQUEST: Duration = Duration::from_secs(120);
-const CONNECT: Duration = Duration::from_secs(10);
-/// A request is sent so often again, within this time: what a store needs to come back from a restart or a throttle.
-const RETRIES: usize = 6;
-const RETRY_TIME: Duration = Duration::from_secs(60);
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// Limits a check or clean-up after a failed write, which has usually spent its own retry budget already.
+pub(super) const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How to reach a store that is not a cloud's own.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Access {
-    /// Instead of the cloud's; `http://` means no TLS.
-    pub(crate) endpoint: String,
-    /// PEM; instead of what the system trusts.
-    pub(crate) cacert: String,
-    pub(crate) skip_tls_verify: bool,
+/// An entry of a listing.
+#[derive(Debug)]
+pub(super) struct Listed {
+    pub(super) name: String,
+    pub(super) size: u64,
+    pub(super) last_modified: DateTime<Utc>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +65,7 @@ impl Place {
         let Some((scheme, rest)) = url.split_once("://") else { return Self::folder(url, PathBuf::from(url)) };
         if scheme == "file" {
             let path = Url::parse(url).ok().and_then(|url| url.to_file_path().ok());
-            let path = path.ok_or_else(|| no_place(url).hint("A folder is file:///its/whole/path."))?;
+            let path = path.ok_or_else(|| no_place(url).hint("Use an absolute path, as in file:///var/backups."))?;
             return Self::folder(url, path);
         }
         // Two libraries look for the one that is used when several are built in; here it is always this one.
@@ -83,13 +73,22 @@ impl Place {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::from_url_path(prefix).map_err(|error| no_place(url).hint(error.to_string()))?;
         if bucket.is_empty() || bucket.contains(['@', '?', '#']) {
-            return Err(no_place(url).hint("A bucket is named like s3://bucket/prefix; credentials do not go here."));
+            return Err(no_place(url).hint("Use the form s3://bucket/prefix, without credentials."));
         }
+        let options = |prefix| access.options(prefix, std::env::vars_os());
         let (kind, built) = match scheme {
-            "s3" | "s3a" => (Kind::S3, s3(bucket, access)?),
-            "gs" | "gcs" => (Kind::Gcs, gcs(bucket, access)?),
-            "az" | "azure" => (Kind::Azure, azure(bucket, access)?),
-            _ => return Err(no_place(url).hint("Places are file:///folder, s3://, gs:// and az://bucket/prefix.")),
+            "s3" | "s3a" => {
+                (Kind::S3, access.s3(AmazonS3Builder::from_env().with_bucket_name(bucket), options("AWS_")?))
+            }
+            "gs" | "gcs" => (
+                Kind::Gcs,
+                access.gcs(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket), options("GOOGLE_")?),
+            ),
+            "az" | "azure" => (
+                Kind::Azure,
+                access.azure(MicrosoftAzureBuilder::from_env().with_container_name(bucket), options("AZURE_")?),
+            ),
+            _ => return Err(no_place(url).hint("The supported schemes are file, s3, gs and az.")),
         };
         let shown = url.trim_end_matches('/').to_owned();
         let failed = |error| trouble::failed(kind, &shown, Doing::Opening, &error);
@@ -98,9 +97,8 @@ impl Place {
 
     fn folder(url: &str, path: PathBuf) -> Result<Self, Failure> {
         if !path.is_dir() {
-            return Err(Failure::new(code::ERROR, format!("{} is no folder", path.display())).hint(
-                "Make it first (mkdir -m 700). It is not made here: a folder that is missing is often a disk that is \
-                 not mounted.",
+            return Err(Failure::new(code::ERROR, format!("{} is not a directory", path.display())).hint(
+                "Mount it, or create it with `mkdir -m 700`. It is not created automatically, in case a disk is missing.",
             ));
         }
         let failed = |error| trouble::failed(Kind::Folder, url, Doing::Opening, &error);
@@ -140,8 +138,8 @@ impl Place {
     /// Who has a key takes nothing that is not encrypted: anybody who may write to the place could have put it there.
     pub(crate) fn may_read(&self, backup: &Manifest) -> Result<(), Failure> {
         let (is, hint) = match (backup.is_encrypted(), self.keys.are_given()) {
-            (true, false) => ("is encrypted", "--encryption-key-file names its key."),
-            (false, true) => ("is not encrypted", "If that is as it should be, leave --encryption-key-file out."),
+            (true, false) => ("is encrypted", "Pass its key with --encryption-key-file."),
+            (false, true) => ("is not encrypted", "If you expect that, omit --encryption-key-file."),
             _ => return Ok(()),
         };
         Err(Failure::new(code::ERROR, format!("{} in {} {is}", backup.name, self.shown)).hint(hint))
@@ -155,11 +153,25 @@ impl Place {
         trouble::failed(self.kind, &self.shown, doing, error)
     }
 
-    /// All that is here, without what is in folders of this one. The store gives it in pages, and all of it is held: a
-    /// place is meant to hold backups alone.
-    pub(super) async fn list(&self) -> Result<Vec<ObjectMeta>, Failure> {
-        let listed = self.store.list_with_delimiter(Some(&self.prefix)).await;
-        listed.map(|listed| listed.objects).map_err(|error| self.failed(Doing::Listing, &error))
+    /// Lists the objects directly in this location whose names `parse` accepts.
+    pub(super) async fn list<T>(&self, parse: fn(&str) -> Option<T>) -> Result<Vec<(T, Listed)>, Failure> {
+        let listed = match &self.folder {
+            Some(dir) => list_dir(dir, |name| parse(name).is_some())
+                .map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() }),
+            None => self.store.list_with_delimiter(Some(&self.prefix)).await.map(|listed| {
+                let entry = |ObjectMeta { location, size, last_modified, .. }| {
+                    Some(Listed { name: location.filename()?.to_owned(), size, last_modified })
+                };
+                listed.objects.into_iter().filter_map(entry).collect()
+            }),
+        };
+        let listed = listed.map_err(|error| self.failed(Doing::Listing, &error))?;
+        Ok(listed.into_iter().filter_map(|entry| Some((parse(&entry.name)?, entry))).collect())
+    }
+
+    /// Returns the object if a write that reported an error has created it after all.
+    pub(super) async fn find_after_error(&self, name: &str) -> Option<Object> {
+        tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.look(name)).await.ok()?.ok()?
     }
 
     /// Nothing: there is none.
@@ -180,7 +192,7 @@ impl Place {
         if bytes.len() as u64 == to - from {
             return Ok(bytes);
         }
-        let source = format!("{} bytes came of {}", bytes.len(), to - from).into();
+        let source = format!("received {} of {} bytes", bytes.len(), to - from).into();
         Err(object_store::Error::Generic { store: "object", source })
     }
 
@@ -198,14 +210,14 @@ impl Place {
                 None => put(PutMode::Overwrite).await,
                 Some(_) => Err(object_store::Error::AlreadyExists {
                     path: path.to_string(),
-                    source: "it was there before".into(),
+                    source: "the name is taken".into(),
                 }),
             },
             done => done,
         };
         let Err(error) = done else { return Ok(()) };
-        let there = match self.look(name).await {
-            Ok(Some(object)) if object.bytes == payload.content_length() as u64 => {
+        let there = match self.find_after_error(name).await {
+            Some(object) if object.bytes == payload.content_length() as u64 => {
                 self.piece(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == flat(&payload))
             }
             _ => false,
@@ -228,66 +240,27 @@ fn flat(payload: &PutPayload) -> Bytes {
 }
 
 fn no_place(url: &str) -> Failure {
-    Failure::bad_args(format!("{url:?} is no place for backups"))
+    Failure::bad_args(format!("{url:?} is not a valid backup location"))
 }
 
-/// The client's settings that the environment has under this prefix, ours where it has none, and the flags above both.
-fn client(prefix: &str, access: &Access) -> Result<ClientOptions, Failure> {
-    let mut options = ClientOptions::new().with_timeout(REQUEST).with_connect_timeout(CONNECT);
-    for (name, value) in std::env::vars() {
-        let key = name.strip_prefix(prefix).and_then(|key| key.to_lowercase().parse::<ClientConfigKey>().ok());
-        if let Some(key) = key {
-            options = options.with_config(key, value);
+/// `object_store` would fail on a foreign file name that is not UTF-8 or has a control character, and on a symlink loop.
+fn list_dir(dir: &std::path::Path, is_ours: impl Fn(&str) -> bool) -> io::Result<Vec<Listed>> {
+    let entries = match dir.read_dir() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(Vec::new());
+        }
+        entries => entries?,
+    };
+    let mut listed = Vec::new();
+    for entry in entries {
+        let Some(name) = entry?.file_name().into_string().ok().filter(|name| is_ours(name)) else { continue };
+        match dir.join(&name).metadata() {
+            Ok(file) if file.is_file() => {
+                listed.push(Listed { name, size: file.len(), last_modified: file.modified()?.into() })
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
         }
     }
-    if access.endpoint.starts_with("http://") {
-        options = options.with_allow_http(true);
-    }
-    if access.skip_tls_verify {
-        options = options.with_allow_invalid_certificates(true);
-    }
-    if !access.cacert.is_empty() {
-        let fail = |why: String| Failure::bad_args(format!("--store-cacert {}: {why}", access.cacert));
-        let pem = std::fs::read(&access.cacert).map_err(|error| fail(error.to_string()))?;
-        let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| fail(error.to_string()))?;
-        if certificates.is_empty() {
-            return Err(fail("it holds no certificate in PEM form".to_owned()));
-        }
-        options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
-    }
-    Ok(options)
-}
-
-fn retry() -> RetryConfig {
-    let backoff = BackoffConfig { init_backoff: FIRST_PAUSE, max_backoff: LONGEST_PAUSE, base: 2. };
-    RetryConfig { backoff, max_retries: RETRIES, retry_timeout: RETRY_TIME }
-}
-
-type Built = object_store::Result<Arc<dyn ObjectStore>>;
-
-fn s3(bucket: &str, access: &Access) -> Result<Built, Failure> {
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry());
-    builder = builder.with_client_options(client("AWS_", access)?);
-    if !access.endpoint.is_empty() {
-        builder = builder.with_endpoint(&access.endpoint);
-    }
-    Ok(builder.build().map(|store| Arc::new(store) as _))
-}
-
-fn gcs(bucket: &str, access: &Access) -> Result<Built, Failure> {
-    let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry());
-    builder = builder.with_client_options(client("GOOGLE_", access)?);
-    if !access.endpoint.is_empty() {
-        builder = builder.with_base_url(access.endpoint.trim_end_matches('/'));
-    }
-    Ok(builder.build().map(|store| Arc::new(store) as _))
-}
-
-fn azure(container: &str, access: &Access) -> Result<Built, Failure> {
-    let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(container).with_retry(retry());
-    builder = builder.with_client_options(client("AZURE_", access)?);
-    if !access.endpoint.is_empty() {
-        builder = builder.with_endpoint(access.endpoint.trim_end_matches('/').to_owned());
-    }
-    Ok(builder.build().map(|store| Arc::new(store) as _))
+    Ok(listed)
 }

@@ -6,7 +6,7 @@ use ring::digest::{Context, SHA256};
 
 use super::{
     manifest::Manifest,
-    name::{Name, Part},
+    name::Part,
     place::{Object, Place},
     taking::{count, hex},
     trouble::Doing,
@@ -27,14 +27,14 @@ pub(crate) async fn read(
     mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     place.may_read(manifest)?;
-    let name = Name::parse(&manifest.name).expect("a manifest that was read has a name that is one");
+    let name = manifest.parsed_name();
     let bad = |why: &str| {
         Failure::new(code::ERROR, format!("{name} in {}: {why}", place.shown()))
             .hint("Do not restore it. Take another backup, and keep the older ones.")
     };
-    let object = place.look(&name.object(Part::Archive)).await?.ok_or_else(|| bad("its archive is not there"))?;
+    let object = place.look(&name.object(Part::Archive)).await?.ok_or_else(|| bad("its archive is missing"))?;
     if object.bytes != manifest.archive.bytes {
-        return Err(bad(&format!("its archive has {} bytes, and had {}", object.bytes, manifest.archive.bytes)));
+        return Err(bad(&format!("its archive has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
     }
     let (mut judge, mut digest, mut keys) = (Passing::new(), Context::new(&SHA256), 0);
     let mut ahead = fetch(place, &object, 0);
@@ -52,7 +52,7 @@ pub(crate) async fn read(
     ahead.abort();
     let meta = judge.finish(&mut |records| count(&mut keys, &records)).map_err(|why| bad(&why.to_string()))?;
     if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
-        return Err(bad("its archive has another SHA-256 than its manifest says"));
+        return Err(bad("its archive does not match the manifest's SHA-256"));
     }
     let says = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);

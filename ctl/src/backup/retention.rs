@@ -1,117 +1,164 @@
-//! Which backups may go, and their going.
+//! Decides which backups and increments to delete, and deletes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use conclave_server::mutants::{self, Mutant};
 
 use super::{
-    catalog::{Catalog, Entry},
-    manifest::Manifest,
+    Increment, Inventory,
+    inventory::{Base, History},
     name::{Name, Part},
     place::Place,
 };
 use crate::failure::Failure;
 
-/// An upload that has no manifest for so long will never get one: a part that does not go through is given up after
-/// minutes.
-pub(super) const UNFINISHED: TimeDelta = TimeDelta::days(1);
+/// An upload or a chain that has had no manifest for this long is abandoned.
+const UNFINISHED: TimeDelta = TimeDelta::days(1);
+/// A chain that was extended this recently may still catch up with a newer full backup.
+const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
 
-/// A backup stays if either says so.
+/// A backup is kept if either rule keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rules {
-    /// So many good ones of each cluster.
+    /// The number of backups to keep of each history.
     pub(crate) last: usize,
-    /// Those that are not older.
+    /// Backups younger than this are kept.
     pub(crate) days: u32,
 }
 
-/// Why one stays.
+/// The histories that the rules apply to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope<'s> {
+    All,
+    Cluster(&'s str),
+    /// The history that contains the backup with this name.
+    HistoryOf(&'s str),
+}
+
+impl Scope<'_> {
+    fn includes(self, history: &History) -> bool {
+        match self {
+            Self::All => true,
+            Self::Cluster(id) => history.newest().cluster == id,
+            Self::HistoryOf(name) => history.bases.iter().any(|base| base.backup.name == name),
+        }
+    }
+}
+
+/// Why a backup is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
-    /// The newest good one of its cluster; this holds whatever the rules say.
     Newest,
+    ChainBase,
     Last,
     Young,
-    /// What is wrong with it is for a person to see.
+    Boundary,
+    OutOfScope,
     Damaged,
 }
 
 impl Kept {
     pub(crate) fn text(self) -> &'static str {
         match self {
-            Self::Newest => "the newest good one of its cluster",
-            Self::Last => "among the last",
-            Self::Young => "young",
-            Self::Damaged => "damaged: look at it, and delete it by hand",
+            Self::Newest => "the newest good one of its history",
+            Self::ChainBase => "the latest increments need it",
+            Self::Last => "within --keep-last",
+            Self::Young => "within --keep-days",
+            Self::Boundary => "it marks where the cluster went back to an earlier state",
+            Self::OutOfScope => "it belongs to another cluster",
+            Self::Damaged => "damaged; inspect it and delete it manually",
         }
     }
 }
 
-/// What becomes of each, oldest first.
+/// The outcome for each object, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) keep: Vec<(Name, Kept)>,
     pub(crate) delete: Vec<Name>,
-    /// Archives that no manifest came after.
+    /// Abandoned uploads.
     pub(crate) unfinished: Vec<Name>,
+    /// Increments that no kept backup needs.
+    pub(crate) increments: Vec<Increment>,
 }
 
-/// Decides by the manifests alone. A backup counts for its cluster only if it can be used as far as a look shows; one with
-/// a time that is yet to come is young.
-pub(crate) fn plan(catalog: &Catalog, rules: Rules, now: DateTime<Utc>) -> Plan {
+/// Decides from names and manifests alone. A backup dated in the future counts as young.
+pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
-    // How many newer good ones of the same cluster there are.
-    let mut newer: BTreeMap<&str, usize> = BTreeMap::new();
-    for Entry { name, state } in catalog.backups.iter().rev() {
-        let Ok(Manifest { cluster, created, .. }) = state else {
-            plan.keep.push((name.clone(), Kept::Damaged));
-            continue;
-        };
-        let newer = newer.entry(cluster).or_default();
-        let why = match *newer {
-            0 => Some(Kept::Newest),
-            count if count < rules.last => Some(Kept::Last),
-            _ if now - created < TimeDelta::days(rules.days.into()) => Some(Kept::Young),
-            _ => None,
-        };
-        *newer += 1;
-        match why {
-            Some(why) => plan.keep.push((name.clone(), why)),
-            None => plan.delete.push(name.clone()),
+    // For each chain, the lowest Raft index that must stay.
+    let mut needed = BTreeMap::new();
+    for history in &inventory.histories {
+        let (is_in_scope, mut seen_chains) = (scope.includes(history), BTreeSet::new());
+        // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
+        let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
+        for (newer, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
+            let is_chain_base = seen_chains.insert(&backup.chain) && chain_end.is_some_and(is_live);
+            let why = match newer {
+                _ if !is_in_scope => Kept::OutOfScope,
+                0 => Kept::Newest,
+                _ if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) => Kept::ChainBase,
+                _ if newer < rules.last => Kept::Last,
+                _ if now - backup.created < TimeDelta::days(rules.days.into()) => Kept::Young,
+                _ if history.boundary.as_ref() == Some(&backup.name) => Kept::Boundary,
+                _ => {
+                    plan.delete.push(backup.parsed_name());
+                    continue;
+                }
+            };
+            plan.keep.push((backup.parsed_name(), why));
+            if let Some(end) = chain_end {
+                // The schedule resumes from the last increment, so that one always stays.
+                needed.insert(*end, if is_in_scope { backup.index.min(end.last) } else { 0 });
+            }
         }
     }
-    plan.keep.reverse();
-    plan.delete.reverse();
-    let over = catalog.unfinished.iter().filter(|(_, changed)| now - changed >= UNFINISHED);
-    plan.unfinished = over.map(|(name, _)| name.clone()).collect();
+    let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
+    plan.keep.extend(damaged.map(|entry| (entry.name.clone(), Kept::Damaged)));
+    // A damaged backup may be repaired, and its chain is unknown.
+    if plan.keep.iter().all(|(_, why)| *why != Kept::Damaged) {
+        for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
+            // A new chain starts before its first backup is stored.
+            let first = needed.get(&end).copied().unwrap_or(if now - end.time >= UNFINISHED { u64::MAX } else { 0 });
+            plan.increments.extend(chain.iter().take_while(|one| one.last < first));
+        }
+    }
+    plan.keep.sort_by(|a, b| a.0.cmp(&b.0));
+    plan.delete.sort();
+    let abandoned = inventory.catalog.unfinished.iter().filter(|(_, changed)| now - changed >= UNFINISHED);
+    plan.unfinished = abandoned.map(|(name, _)| name.clone()).collect();
     plan
 }
 
-/// Deletes what the plan lets go, oldest first, and tells of each. The manifest goes first: a backup that is half gone is
-/// none, and what is left of it goes as an upload that never ended.
+/// Carries out a plan and reports each deletion. Manifests go before snapshots and increments, so that every backup that
+/// is listed after an interruption is complete.
 ///
 /// # Errors
-/// At the first that the store does not let go. Those that were told of are gone.
+/// At the first deletion that fails.
 pub(crate) async fn sweep(
     place: &Place,
     plan: &Plan,
-    mut gone: impl FnMut(&Name) -> Result<(), Failure>,
+    mut deleted: impl FnMut(String) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     for name in &plan.delete {
         place.delete(&name.object(Part::Manifest)).await?;
         place.delete(&name.object(Part::Archive)).await?;
-        gone(name)?;
+        deleted(name.to_string())?;
     }
     for name in &plan.unfinished {
-        // It may have got its manifest since the look.
+        // Its manifest may have arrived since the listing.
         if place.look(&name.object(Part::Manifest)).await?.is_none()
             && place.delete(&name.object(Part::Archive)).await?
         {
-            gone(name)?;
+            deleted(name.to_string())?;
         }
     }
     place.clear_staged().await;
-    Ok(())
+    let mut count = 0;
+    for increment in &plan.increments {
+        count += usize::from(increment.delete(place).await?);
+    }
+    if count == 0 { Ok(()) } else { deleted(format!("{count} increments")) }
 }
 
 impl Place {
@@ -144,10 +191,14 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::backup::manifest::sample;
+    use crate::backup::{Catalog, Chains, catalog::Entry, manifest::sample};
 
     const NOW: i64 = 1_795_304_760;
     const DAY: i64 = 86_400;
+
+    fn plan(catalog: &Catalog, rules: Rules, now: DateTime<Utc>) -> Plan {
+        super::plan(&Inventory::new(catalog.clone(), Chains::new(Vec::new())), rules, Scope::All, now)
+    }
 
     fn time(seconds: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(seconds, 0).unwrap()
@@ -160,7 +211,7 @@ mod tests {
             let created = time(NOW - age);
             let name = Name::new(created, 5, number as u64);
             let mut manifest = sample().1;
-            (manifest.cluster, manifest.created) = (cluster.to_string(), created);
+            (manifest.name, manifest.cluster, manifest.created) = (name.to_string(), cluster.to_string(), created);
             let state = if *good { Ok(manifest) } else { Err("rotten".to_owned()) };
             catalog.backups.push(Entry { name, state });
         }

@@ -46,17 +46,17 @@ impl Pulse {
         for (name, help, time) in [
             (
                 "last_success_timestamp_seconds",
-                "When the newest backup was begun; 0: there is none.",
+                "Start time of the newest backup, or 0 if there is none.",
                 self.last_success,
             ),
             (
                 "increments_timestamp_seconds",
-                "Up to when increments have everything; 0: none are stored.",
+                "Time up to which increments hold all writes, or 0 without increments.",
                 self.shipped,
             ),
             (
                 "last_trial_timestamp_seconds",
-                "When a backup was restored on trial; 0: not by this process.",
+                "Time of the last successful test restore by this process, or 0.",
                 self.rehearsed,
             ),
         ] {
@@ -64,8 +64,12 @@ impl Pulse {
         }
         gauge("last_success_revision", "Revision of the newest backup.", self.revision.to_string());
         gauge("last_success_bytes", "Size of the newest backup.", self.bytes.to_string());
-        gauge("last_success_duration_seconds", "How long it took.", format!("{:.3}", self.took.as_secs_f64()));
-        gauge("missed", "Backups that failed since the newest one.", self.missed.to_string());
+        gauge(
+            "last_success_duration_seconds",
+            "Duration of the newest backup.",
+            format!("{:.3}", self.took.as_secs_f64()),
+        );
+        gauge("missed", "Number of consecutive scheduled backups that failed.", self.missed.to_string());
         text
     }
 }

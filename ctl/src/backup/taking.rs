@@ -4,6 +4,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use conclave_server::{
     engine::Family,
+    mutants::{self, Mutant},
     snapshot::{Broken, Passing, Records},
 };
 use ring::digest::{Context, SHA256};
@@ -12,7 +13,8 @@ use super::{
     cipher::Sealer,
     manifest::{Facts, Manifest},
     name::{Name, Part},
-    place::Place,
+    place::{FOLLOW_UP_TIMEOUT, Place},
+    read,
     upload::{Upload, part_for},
 };
 use crate::failure::{Failure, code};
@@ -28,6 +30,8 @@ pub(crate) struct Source {
     pub(crate) estimate: u64,
     /// The chain of increments that was being written before the member was asked.
     pub(crate) chain: Option<String>,
+    pub(crate) lineage: Vec<String>,
+    pub(crate) serializable: bool,
 }
 
 /// One backup that is not there yet.
@@ -82,11 +86,11 @@ impl Taking {
         self.upload.write(piece).await
     }
 
-    /// Makes a backup of what came.
+    /// Completes the upload, reads it back if `verify` is set, and then writes the manifest.
     ///
     /// # Errors
     /// If it is not whole, or the store does not take it. There is none then.
-    pub(crate) async fn finish(mut self) -> Result<Manifest, Failure> {
+    pub(crate) async fn finish(mut self, verify: bool) -> Result<Manifest, Failure> {
         if let Err(failure) = self.store(Bytes::new(), true).await {
             self.abort().await;
             return Err(failure);
@@ -119,14 +123,27 @@ impl Taking {
                 sha256: hex(self.digest.finish().as_ref()),
                 encrypted: self.place.keys.are_given(),
                 chain: self.source.chain,
+                lineage: self.source.lineage,
+                serializable: self.source.serializable,
             },
         );
         let there = self.place.look(&self.name.object(Part::Archive)).await?;
         if there.is_none_or(|object| object.bytes != self.bytes) {
-            let text = format!("{} does not hold what was written to it", self.place.shown());
-            return Err(Failure::new(code::ERROR, text).hint("There is no backup. Does anything else write there?"));
+            let text = format!("the upload to {} is missing or has the wrong size", self.place.shown());
+            return Err(Failure::new(code::ERROR, text).hint("No backup was created. Check for other writers."));
         }
-        self.place.create(&self.name.object(Part::Manifest), manifest.encode().into()).await?;
+        let manifest_object = self.name.object(Part::Manifest);
+        if mutants::is(Mutant::ManifestBeforeVerify) {
+            self.place.create(&manifest_object, manifest.encode().into()).await?;
+        }
+        if verify && let Err(failure) = read(&self.place, &manifest, |_, _| Ok(())).await {
+            // If this fails, pruning removes the object later as an unfinished upload.
+            let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.place.delete(&manifest.archive.object)).await;
+            return Err(
+                failure.within(code::ERROR, |text| format!("verification failed, so no backup was created: {text}"))
+            );
+        }
+        self.place.create(&manifest_object, manifest.encode().into()).await?;
         Ok(manifest)
     }
 
@@ -147,10 +164,12 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 fn broken(why: Broken) -> Failure {
-    let failure = Failure::new(code::ERROR, format!("what the member streams is no sound archive: {why}"));
+    let failure = Failure::new(code::ERROR, format!("the member sent an invalid snapshot: {why}"));
     match why {
-        Broken::NotOne => failure.hint("Only a Conclave member streams what can be stored as a backup."),
+        Broken::NotOne => failure.hint("Backups need a Conclave member. For etcd, use `snapshot save`."),
         Broken::Version(_) => failure.hint("Use the conclavectl of the member's version."),
-        _ => failure.hint("It was cut or damaged on its way, and no backup was made: try again, or another member."),
+        _ => {
+            failure.hint("It was truncated or damaged in transit. No backup was created; retry, or use another member.")
+        }
     }
 }

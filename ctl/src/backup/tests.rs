@@ -1,5 +1,7 @@
-//! Backups in memory and in a folder: whole or not at all, never written over, judged when they are read. With the stores
-//! themselves: `tests/tests/backup_stores.rs`.
+//! Backups in memory and in a directory. `tests/tests/cluster/backup.rs` uses real stores.
+
+mod histories;
+mod stores;
 
 use std::sync::Arc;
 
@@ -60,6 +62,8 @@ fn source() -> Source {
         server_version: "3.7.0".to_owned(),
         estimate: 0,
         chain: None,
+        lineage: Vec::new(),
+        serializable: false,
     }
 }
 
@@ -75,7 +79,7 @@ async fn take(place: &Place, stream: &[u8], random: u64) -> Result<Manifest, Fai
             return Err(failure);
         }
     }
-    taking.finish().await
+    taking.finish(false).await
 }
 
 async fn bytes_of(place: &Place, manifest: &Manifest) -> Result<Vec<u8>, Failure> {
@@ -86,6 +90,10 @@ async fn bytes_of(place: &Place, manifest: &Manifest) -> Result<Vec<u8>, Failure
     })
     .await?;
     Ok(all)
+}
+
+async fn newest(place: &Place) -> Result<Option<Manifest>, Failure> {
+    Ok(Inventory::read(place).await?.histories.last().map(|history| history.newest().clone()))
 }
 
 fn memory() -> (Arc<InMemory>, Place) {
@@ -136,7 +144,7 @@ async fn a_stream_that_broke_leaves_nothing() {
     assert_eq!(objects(&store).await, Vec::<String>::new());
     let mut other = Taking::new(&place, Source { revision: REVISION + 1, ..source() }, at(0), 1);
     other.push(whole.into()).await.unwrap();
-    assert!(other.finish().await.unwrap_err().text().contains("announced"));
+    assert!(other.finish(false).await.unwrap_err().text().contains("announced"));
     assert_eq!(objects(&store).await, Vec::<String>::new());
 }
 
@@ -146,7 +154,7 @@ async fn a_name_that_exists_is_refused() {
     let (first, second) = (streamed(3, 10), streamed(4, 10));
     let manifest = take(&place, &first, 1).await.unwrap();
     let refused = take(&place, &second, 1).await.unwrap_err();
-    assert!(refused.to_string().contains("already exists") && refused.to_string().contains("Nothing is written over"));
+    assert!(refused.to_string().contains("already exists") && refused.to_string().contains("never overwritten"));
     assert_eq!(bytes_of(&place, &manifest).await.unwrap(), first);
     // The manifest too, by itself.
     let name = Name::parse(&manifest.name).unwrap();
@@ -187,7 +195,7 @@ async fn damage_is_seen() {
 async fn take_at(place: &Place, stream: &[u8], seconds: i64) -> Manifest {
     let mut taking = Taking::new(place, source(), at(seconds), 9);
     taking.push(stream.to_vec().into()).await.unwrap();
-    taking.finish().await.unwrap()
+    taking.finish(false).await.unwrap()
 }
 
 #[tokio::test]
@@ -201,11 +209,10 @@ async fn a_sweep_takes_what_the_plan_says_and_nothing_else() {
     for name in foreign {
         store.put(&Path::from(format!("pre/fix/{name}")), "mine".into()).await.unwrap();
     }
-    let catalog = catalog(&place).await.unwrap();
-    let plan = plan(&catalog, Rules { last: 2, days: 0 }, at(0));
+    let plan = plan(&Inventory::read(&place).await.unwrap(), Rules { last: 2, days: 0 }, Scope::All, at(0));
     let mut gone = Vec::new();
     sweep(&place, &plan, |name| {
-        gone.push(name.clone());
+        gone.push(Name::parse(&name).unwrap());
         Ok(())
     })
     .await
@@ -231,7 +238,13 @@ async fn leftovers_in_a_folder_go_after_a_day() {
     }
     let catalog = catalog(&place).await.unwrap();
     assert_eq!(catalog.good().count(), 1);
-    sweep(&place, &plan(&catalog, Rules::default(), at(0) + TimeDelta::days(9)), |_| Ok(())).await.unwrap();
+    sweep(
+        &place,
+        &plan(&Inventory::read(&place).await.unwrap(), Rules::default(), Scope::All, at(0) + TimeDelta::days(9)),
+        |_| Ok(()),
+    )
+    .await
+    .unwrap();
     let there = |file: &str| folder.path().join(file).exists();
     assert_eq!((there(&left), there(&fresh), there(&foreign)), (false, true, true));
     assert_eq!(super::catalog(&place).await.unwrap().good().count(), 1);

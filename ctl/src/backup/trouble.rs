@@ -29,7 +29,7 @@ pub(super) fn failed(kind: Kind, place: &str, doing: Doing, error: &object_store
     let said = text(error);
     let failure = Failure::new(code::ERROR, format!("cannot {what} {place}: {said}"));
     let hint = match doing {
-        Doing::Opening => Some(who(kind)),
+        Doing::Opening => Some(credentials_hint(kind)),
         _ => hint(kind, error, &said),
     };
     match hint {
@@ -117,38 +117,38 @@ fn hint(kind: Kind, error: &object_store::Error, said: &str) -> Option<String> {
     if kind == Kind::Folder {
         return match error {
             E::AlreadyExists { .. } => {
-                Some("Nothing is written over. Try again: each backup has a name of its own.".to_owned())
+                Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
             }
-            _ => Some("Is the folder there, may it be written to, and is there room?".to_owned()),
+            _ => Some("Check that the directory exists, is writable and has free space.".to_owned()),
         };
     }
     if says(&no_bucket) {
         return Some(
-            "There is no such bucket there: make it, or check its name, the region and --store-endpoint.".to_owned(),
+            "There is no such bucket. Create it, or check its name, the region and --store-endpoint.".to_owned(),
         );
     }
     match error {
         E::AlreadyExists { .. } | E::Precondition { .. } => {
-            Some("Nothing is written over. Try again: each backup has a name of its own.".to_owned())
+            Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
         }
-        E::PermissionDenied { .. } | E::Unauthenticated { .. } => Some(who(kind)),
-        _ if says(&not_you) => Some(who(kind)),
+        E::PermissionDenied { .. } | E::Unauthenticated { .. } => Some(credentials_hint(kind)),
+        _ if says(&not_you) => Some(credentials_hint(kind)),
         _ if says(&not_there) => Some(
-            "The store does not answer. Check --store-endpoint, the network, and HTTPS_PROXY where one is needed."
+            "The store does not respond. Check --store-endpoint, the network, and HTTPS_PROXY where one is needed."
                 .to_owned(),
         ),
-        E::NotFound { .. } => Some("It is not there: `conclavectl backup list` shows what is.".to_owned()),
+        E::NotFound { .. } => Some("The object does not exist. Run `conclavectl backup list`.".to_owned()),
         _ => None,
     }
 }
 
-/// Where each cloud's tools look for who asks.
-fn who(kind: Kind) -> String {
+/// Where each cloud's tools look for credentials.
+fn credentials_hint(kind: Kind) -> String {
     let sources = match kind {
-        Kind::Folder => return "This user may not do it.".to_owned(),
+        Kind::Folder => return "Check the permissions of the directory.".to_owned(),
         Kind::S3 => {
             "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN), AWS_WEB_IDENTITY_TOKEN_FILE, or the \
-             role of the machine or pod; AWS_REGION says where the bucket is"
+             role of the machine or pod; AWS_REGION sets the bucket's region"
         }
         Kind::Gcs => {
             "GOOGLE_APPLICATION_CREDENTIALS (a file), `gcloud auth application-default login`, or the machine's service \
@@ -159,7 +159,7 @@ fn who(kind: Kind) -> String {
              AZURE_CLIENT_ID and AZURE_CLIENT_SECRET, or a managed identity"
         }
     };
-    format!("Who asks is taken from {sources}. It must be allowed to put, get, list and delete objects there.")
+    format!("Credentials come from {sources}. They must allow putting, getting, listing and deleting objects.")
 }
 
 #[cfg(test)]

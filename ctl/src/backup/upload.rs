@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::{
     name::{Name, Part},
-    place::Place,
+    place::{FOLLOW_UP_TIMEOUT, Place},
     trouble::Doing,
 };
 use crate::failure::{Failure, code};
@@ -73,9 +73,8 @@ impl Upload {
         let parts = self.parts.as_mut().expect("it was just made");
         if self.sent == MAX_PARTS {
             let text = format!("the archive is longer than {MAX_PARTS} parts of {} bytes", self.part);
-            return Err(Failure::new(code::ERROR, text).hint(
-                "The store grew a lot since the backup began, or holds far more than its size says: try again.",
-            ));
+            return Err(Failure::new(code::ERROR, text)
+                .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }
         while parts.tasks.len() >= UNDER_WAY {
             parts.joined().await.map_err(failed)?;
@@ -108,14 +107,16 @@ impl Upload {
         while !parts.tasks.is_empty() {
             parts.joined().await.map_err(failed)?;
         }
-        parts.upload.complete().await.map(drop).map_err(failed)
+        let Err(error) = parts.upload.complete().await else { return Ok(()) };
+        // If only the response was lost, the retry fails because the upload has ended. The caller checks the size.
+        self.place.find_after_error(&self.name.object(Part::Archive)).await.map(drop).ok_or_else(|| failed(error))
     }
 
     /// Takes back what was sent. What a store keeps that does not answer now, its own rules have to clear away.
     pub(super) async fn abort(mut self) {
         if let Some(parts) = &mut self.parts {
             parts.tasks.shutdown().await;
-            let _ = parts.upload.abort().await;
+            let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, parts.upload.abort()).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Backups in folders and clouds.
+//! Flags and help of `conclavectl backup`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,15 +10,15 @@ use super::{NewMember, value};
 /// `backup …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Backup {
-    /// Store the whole state of the cluster, now
+    /// Take a full backup of the cluster
     #[command(after_help = "\
 Examples:
   conclavectl backup create --to=file:///backups
   conclavectl backup create --to=s3://bucket/prod --endpoints=m1:2379,m2:2379,m3:2379
   conclavectl backup create --to=s3://bucket/prod --store-endpoint=https://minio.local:9000
 
-Of several endpoints a follower is asked, which spares the leader. What was acknowledged before the
-backup began is in it, unless --consistency=s says otherwise.")]
+With several endpoints, a follower is preferred to the leader. The backup contains every write that was
+acknowledged before the command started, unless you pass --consistency=s.")]
     Create {
         #[arg(hide = true)]
         args: Vec<String>,
@@ -26,19 +26,18 @@ backup began is in it, unless --consistency=s says otherwise.")]
         to: To,
         #[command(flatten)]
         taken: Taken,
-        /// Write into this file, as JSON, what was stored; in a container /dev/termination-log tells it to Kubernetes
+        /// Also write the backup's manifest (JSON) to this file, such as /dev/termination-log in a Pod
         #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
         manifest: String,
     },
-    /// Store the whole state again and again, until it is stopped
+    /// Take backups on a schedule until stopped
     #[command(after_help = "\
 Examples:
   conclavectl backup run --to=s3://bucket/prod --every=1h --keep-last=24 --keep-days=14
-  conclavectl backup run --to=s3://bucket/prod --increments-every=10s --encryption-key-file=key --trial-in=/var/tmp
+  conclavectl backup run --to=s3://bucket/prod --increments-every=10s --encryption-key-file=key --test-restore-dir=/var/tmp
 
-It goes on from the newest backup that is there, so a restart makes no backup too many. If its first
-backup fails it ends; later it tries --retries times, misses that one and goes on, and ends
-with code 1 when --max-missed in a row were missed.")]
+After a restart, the schedule continues from the cluster's newest backup. It prunes only that cluster's backups.
+It exits with code 1 if its first backup fails, or after --max-missed consecutive backups have failed.")]
     Run {
         #[arg(hide = true)]
         args: Vec<String>,
@@ -51,27 +50,27 @@ with code 1 when --max-missed in a row were missed.")]
         #[command(flatten)]
         keep: Keep,
     },
-    /// Show the backups that are there
+    /// List the stored backups and the restorable ranges
     List {
         #[arg(hide = true)]
         args: Vec<String>,
         #[command(flatten)]
         from: From,
     },
-    /// Read a backup and its increments back and check every byte; the newest one, if none is named
+    /// Check every byte of a backup and its increments; by default, those that a restore would use
     Verify {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
         #[command(flatten)]
         from: From,
-        /// All of them
+        /// Check all backups
         #[arg(long)]
         all: bool,
-        /// Restore it too, with its increments, in a folder below this one that is removed again
-        #[arg(long, value_name = "DIR")]
-        trial_in: Option<PathBuf>,
+        /// Also restore the backup and its increments into a temporary directory under DIR
+        #[arg(long, alias = "trial-in", value_name = "DIR")]
+        test_restore_dir: Option<PathBuf>,
     },
-    /// Get a backup into a file, for `snapshot restore`; the newest one, if none is named
+    /// Download a full backup, by default the newest, as a file for `snapshot restore`
     #[command(after_help = "\
 Example:
   conclavectl backup fetch --from=s3://bucket/prod /tmp/restore.archive")]
@@ -80,16 +79,20 @@ Example:
         args: Vec<String>,
         #[command(flatten)]
         from: From,
+        /// Proceed even if newer data is damaged, or another history of the cluster has a higher revision
+        #[arg(long)]
+        allow_incomplete: bool,
     },
-    /// Make the data folder of a member of a new cluster from a backup; from all that is stored, if none is named
+    /// Restore a backup into the data directory of a member of a new cluster
     #[command(after_help = "\
 Examples:
   conclavectl backup restore --from=s3://bucket/prod --data-dir=/var/lib/conclave --name=m1
   conclavectl backup restore --from=s3://bucket/prod --data-dir=/var/lib/conclave --to-time=2026-12-24T17:29:59Z
 
-It is `backup fetch` and `snapshot restore` in one, with the flags of both. Meanwhile the archive stands beside the folder, as
-DIR.restoring. A backup that is named is restored as it is, unless a point behind it is named too. Where several members are
-restored, name the backup or the point: what is stored meanwhile would give them other ids.")]
+Without NAME, the latest stored state is restored, including increments. If that would leave out newer data, the
+command says which and fails. With NAME, increments are applied only if you pass --to-revision or --to-time.
+When you restore several members, name the backup or the point, so that all get the same state and cluster ID.
+Downloads are kept next to the data directory, as DIR.restoring and DIR.increments, until the command ends.")]
     Restore {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -99,17 +102,18 @@ restored, name the backup or the point: what is stored meanwhile would give them
         member: NewMember,
         #[command(flatten)]
         moment: Moment,
-        /// If the folder holds a member, leave it as it is and end well: for what runs before each start
+        /// Succeed without changes if the data directory already holds a member, as in an init container
         #[arg(long)]
         once: bool,
     },
-    /// Delete backups that are neither among the last nor young
+    /// Delete old backups and the increments that only they need
     #[command(after_help = "\
 Example:
   conclavectl backup prune --from=s3://bucket/prod --keep-last=24 --keep-days=14 --dry-run
 
-A backup stays if either rule keeps it; each cluster's backups count by themselves. The newest good one of
-each cluster stays whatever the rules say, and so do damaged ones and whatever was not put there by this program.")]
+A backup is kept if either rule keeps it. Each cluster counts separately, and so does a cluster that was
+bootstrapped again with the same ID. Pruning always keeps the newest backup of each, the backup that the latest
+increments need, damaged backups, and objects that conclavectl did not write.")]
     Prune {
         #[arg(hide = true)]
         args: Vec<String>,
@@ -117,10 +121,13 @@ each cluster stays whatever the rules say, and so do damaged ones and whatever w
         from: From,
         #[command(flatten)]
         keep: Keep,
-        /// Show what would be done, and do nothing
+        /// Prune only the backups of this cluster (hexadecimal, as shown by `backup list`)
+        #[arg(long, value_name = "ID", value_parser = cluster_id)]
+        cluster_id: Option<String>,
+        /// Show the decision for each backup without deleting anything
         #[arg(long)]
         dry_run: bool,
-        /// First read back the newest good one of each cluster
+        /// Delete nothing unless the newest backups and their increments pass verification
         #[arg(long)]
         verify: bool,
     },
@@ -128,21 +135,28 @@ each cluster stays whatever the rules say, and so do damaged ones and whatever w
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Moment {
-    /// With exactly the writes up to this revision
+    /// Restore exactly the writes up to this revision
     #[arg(long, value_name = "NUMBER", value_parser = value::int64, conflicts_with = "to_time")]
     pub(crate) to_revision: Option<i64>,
-    /// With exactly the writes up to this time, by the members' clocks: 2026-12-24T17:29:59Z
+    /// Restore exactly the writes up to this time on the members' clocks, such as 2026-12-24T17:29:59Z
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) to_time: Option<DateTime<Utc>>,
+    /// Proceed even if newer data is unusable, or another history of the cluster might be the one that you want
+    #[arg(long)]
+    pub(crate) allow_incomplete: bool,
+}
+
+fn cluster_id(text: &str) -> Result<String, &'static str> {
+    u64::from_str_radix(text, 16).map(|id| format!("{id:016x}")).map_err(|_| "expected up to 16 hexadecimal digits")
 }
 
 fn time(text: &str) -> Result<DateTime<Utc>, &'static str> {
-    text.parse().map_err(|_| "a time has its zone, like 2026-12-24T17:29:59Z or 2026-12-24T18:29:59.5+01:00")
+    text.parse().map_err(|_| "expected a time with a zone, such as 2026-12-24T17:29:59Z or 2026-12-24T18:29:59.5+01:00")
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct To {
-    /// Where to: file:///folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix
+    /// Backup location: file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix
     #[arg(long, value_name = "URL", default_value = "")]
     pub(crate) to: String,
     #[command(flatten)]
@@ -151,71 +165,71 @@ pub(crate) struct To {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct From {
-    /// Where they are: file:///folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix
+    /// Backup location: file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix
     #[arg(long, value_name = "URL", default_value = "")]
     pub(crate) from: String,
     #[command(flatten)]
     pub(crate) store: Store,
 }
 
-/// A store that is not a cloud's own. Who asks is taken from the environment, as each cloud's own tools do.
+/// Access to the object store. Credentials come from each cloud's standard environment variables.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Store {
-    /// Ask this store instead of the cloud's own; http:// for one without TLS
+    /// URL of the object store; overrides the environment, and http:// disables TLS
     #[arg(long, value_name = "URL", default_value = "")]
     pub(crate) store_endpoint: String,
-    /// Trust a store whose certificate one of these signed (PEM)
+    /// CA certificates (PEM) to trust for the object store, in addition to the system's
     #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) store_cacert: String,
-    /// Do not check who the store is: for tests only, anybody in between can read and change everything
+    /// Skip verification of the object store's TLS certificate (insecure; for tests only)
     #[arg(long)]
     pub(crate) store_insecure_skip_tls_verify: bool,
-    /// Encrypt with the first key in this file, decrypt with any: 32 random bytes in base64 on each line
+    /// File of keys, each a line of 32 random bytes in base64; the first encrypts, and any decrypts
     #[arg(long, value_name = "FILE")]
     pub(crate) encryption_key_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Taken {
-    /// l: nothing that was acknowledged may be missing; s: what a member has, which needs no majority
+    /// l (linearizable) includes every acknowledged write; s (serializable) takes one member's state and needs no quorum
     #[arg(long, default_value = "l")]
     pub(crate) consistency: String,
-    /// Read it back once it is there
+    /// Read the upload back, and record the backup only if it is intact
     #[arg(long)]
     pub(crate) verify: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Schedule {
-    /// Time from the begin of one backup to the begin of the next
+    /// Interval between the starts of full backups
     #[arg(long, default_value = "1h", value_parser = value::duration)]
     pub(crate) every: Duration,
-    /// Between backups store so often what has happened, so that any revision or time can be restored
+    /// Also store new writes at this interval (1s to 5m), for point-in-time restores
     #[arg(long, value_name = "TIME", value_parser = value::duration)]
     pub(crate) increments_every: Option<Duration>,
-    /// Restore a backup on trial now and then, in a folder below this one that is removed again
-    #[arg(long, value_name = "DIR")]
-    pub(crate) trial_in: Option<PathBuf>,
-    /// The least time between two trials; each follows a backup
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = value::duration)]
-    pub(crate) trial_every: Duration,
-    /// Try so often again what failed, with pauses of 5 s to 5 min
+    /// Periodically restore a backup into a temporary directory under DIR; pruning pauses while this fails
+    #[arg(long, alias = "trial-in", value_name = "DIR")]
+    pub(crate) test_restore_dir: Option<PathBuf>,
+    /// Minimum interval between test restores; each runs after a full backup
+    #[arg(long, alias = "trial-every", value_name = "TIME", default_value = "24h", value_parser = value::duration)]
+    pub(crate) test_restore_interval: Duration,
+    /// Number of retries of a failed backup, with pauses that grow from 5s to 5m
     #[arg(long, default_value = "5", value_parser = value::int64)]
     pub(crate) retries: i64,
-    /// End with code 1 once so many in a row were missed; 0 to go on for ever
+    /// Exit with code 1 after this many consecutive failed backups; 0 never exits
     #[arg(long, default_value = "3", value_parser = value::int64)]
     pub(crate) max_missed: i64,
-    /// Keep in this file how the last one went, for Prometheus' node exporter (--collector.textfile)
+    /// Write Prometheus metrics to this file, for the node exporter's textfile collector
     #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) status_file: String,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Keep {
-    /// Keep so many of the newest good ones of each cluster
+    /// Keep the newest N usable backups of each cluster; 0 disables this rule
     #[arg(long, value_name = "N", default_value = "0", value_parser = value::int64)]
     pub(crate) keep_last: i64,
-    /// Keep those that are younger than so many days
+    /// Keep backups younger than D days; 0 disables this rule
     #[arg(long, value_name = "D", default_value = "0", value_parser = value::int64)]
     pub(crate) keep_days: i64,
 }

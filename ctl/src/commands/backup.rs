@@ -12,21 +12,24 @@ use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, kv_client::KvClient},
 };
-use conclave_server::restore::Until;
+use conclave_server::{api::LINEAGE_HEADER, restore::Until};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::Streaming;
 
-use super::{Session, ask, backup_restore, backup_run, endpoint, serializable, snapshot::Part};
+use super::{Session, ask, backup_restore, backup_run, endpoint, serializable, snapshot::Part, stub};
 use crate::{
     backup::{
-        Access, Catalog, Chains, Increment, Kept, Keys, Manifest, Name, Place, Plan, Rules, Source, Taking, catalog,
-        named, newest, plan, read, read_increments, sweep,
+        Access, Base, Chains, Inventory, Kept, Keys, LIST_HINT, Manifest, Name, Place, Plan, Rules, Scope, Source,
+        Taking, named, plan, read, read_increments, sweep,
     },
     cli::{self, Backup, Globals},
     client::{Client, Deadline, Endpoint, Repeat},
     failure::{Failure, code},
     print::{Format, Progress, draw, emit, humanize, quote},
 };
+
+/// After a signal, a backup that is fully streamed gets this long to complete.
+const STOP_GRACE: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failure> {
     match command {
@@ -52,20 +55,20 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             no_more("list", &args)?;
             let format = Format::parse(&globals.write_out)?;
             let place = open("list", "--from", &from.from, &from.store)?;
-            list(format, &catalog(&place).await?, &Chains::list(&place).await?)
+            list(format, &Inventory::read(&place).await?)
         }
-        Backup::Verify { args, from, all, trial_in } => {
+        Backup::Verify { args, from, all, test_restore_dir } => {
             let place = open("verify", "--from", &from.from, &from.store)?;
-            verify(&place, &args, all, trial_in.as_deref()).await
+            verify(&place, &args, all, test_restore_dir.as_deref()).await
         }
-        Backup::Fetch { args, from } => {
+        Backup::Fetch { args, from, allow_incomplete } => {
             let place = open("fetch", "--from", &from.from, &from.store)?;
             let (name, file) = match args.as_slice() {
                 [file] => (None, file),
                 [name, file] => (Some(name.as_str()), file),
                 _ => return Err(Failure::bad_args("backup fetch expects [name] and <filename>")),
             };
-            let manifest = one(&place, name).await?;
+            let manifest = to_fetch(&place, name, allow_incomplete).await?;
             fetch(&place, &manifest, Path::new(file)).await?;
             emit(format!("{} saved at {file}\n", manifest.name).as_bytes())
         }
@@ -78,15 +81,14 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             let place = open("restore", "--from", &from.from, &from.store)?;
             backup_restore::run(globals, &place, (name, &moment), &member, once).await
         }
-        Backup::Prune { args, from, keep, dry_run, verify } => {
+        Backup::Prune { args, from, keep, cluster_id, dry_run, verify } => {
             no_more("prune", &args)?;
             let rules = rules(&keep)?.ok_or_else(|| {
-                Failure::bad_args("backup prune expects --keep-last, --keep-days or both").hint(
-                    "They say what to keep; everything else that is good goes. --dry-run shows what would be done.",
-                )
+                Failure::bad_args("backup prune expects --keep-last, --keep-days or both")
+                    .hint("Backups that neither rule keeps are deleted. Preview the result with --dry-run.")
             })?;
             let place = open("prune", "--from", &from.from, &from.store)?;
-            prune(&place, rules, dry_run, verify).await
+            prune(&place, rules, cluster_id.as_deref().map_or(Scope::All, Scope::Cluster), dry_run, verify).await
         }
     }
 }
@@ -102,7 +104,7 @@ fn no_more(command: &str, args: &[String]) -> Result<(), Failure> {
 
 /// Nothing: no rule was given.
 fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
-    let bad = |flag: &str| Failure::bad_args(format!("{flag} is a number from 0 on"));
+    let bad = |flag: &str| Failure::bad_args(format!("{flag} is negative or too large"));
     let last = usize::try_from(keep.keep_last).map_err(|_| bad("--keep-last"))?;
     let days = u32::try_from(keep.keep_days).map_err(|_| bad("--keep-days"))?;
     Ok((last > 0 || days > 0).then_some(Rules { last, days }))
@@ -111,7 +113,7 @@ fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
 fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Place, Failure> {
     if url.is_empty() {
         return Err(Failure::bad_args(format!("backup {command} expects {flag}"))
-            .hint("A place is file:///folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix."));
+            .hint("Use file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix."));
     }
     let access = Access {
         endpoint: store.store_endpoint.clone(),
@@ -199,15 +201,19 @@ pub(super) async fn create(
         taking.abort().await;
         return Err(failure);
     }
-    let manifest = taking.finish().await?;
-    if taken.verify {
-        judge(place, &manifest).await?;
-    }
+    let grace = async {
+        stop.called().await;
+        tokio::time::sleep(STOP_GRACE).await;
+    };
+    let manifest = tokio::select! {
+        manifest = taking.finish(taken.verify) => manifest?,
+        () = grace => return Err(interrupted()),
+    };
     Ok(Made { manifest, took: begun.elapsed(), endpoint: stream.endpoint })
 }
 
 fn interrupted() -> Failure {
-    Failure::new(code::INTERRUPTED, "stopped before the backup was whole: there is none, and nothing of it is left")
+    Failure::new(code::INTERRUPTED, "interrupted before the backup was complete")
 }
 
 /// What one member streams.
@@ -227,7 +233,7 @@ async fn pass(stream: &mut Stream, taking: &mut Taking, progress: &mut Progress)
             None => stream.rest.message().await.map_err(|status| {
                 let why = crate::client::status_text(&status);
                 Failure::new(code::INTERRUPTED, format!("{} stopped streaming: {why}", stream.endpoint))
-                    .hint("There is no backup. Try again, or another member with --endpoints.")
+                    .hint("No backup was created. Retry, or choose another member with --endpoints.")
             })?,
         };
         let Some(part) = part else { return Ok(()) };
@@ -250,9 +256,7 @@ async fn first_that_streams(session: &Session, stale: bool) -> Result<Stream, Fa
     Err(if stale {
         failure
     } else {
-        failure.hint(
-            "Without a majority nobody can tell whether something is missing; --consistency=s stores what a member has.",
-        )
+        failure.hint("If the cluster has no quorum, --consistency=s backs up one member's possibly stale state.")
     })
 }
 
@@ -302,14 +306,20 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }
     }
-    let asked = ask!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {});
-    let mut rest = asked.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
+    let limit = client.config.max_recv;
+    let asked = client.call(Repeat::Yes, Deadline::NEVER, pb::SnapshotRequest {}, async |channel, request| {
+        let response = stub!(AdminClient, channel, limit).archive(request).await?;
+        let lineage = response.metadata().get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
+        let lineage: Vec<_> = lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
+        Ok(response.map(|stream| (stream, lineage)))
+    });
+    let (mut rest, lineage) = asked.await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
     let refused = |why: String| failed(Failure::new(code::INTERRUPTED, why));
     let first = match deadline.limit(rest.message()).await {
         Some(Ok(Some(first))) => first,
-        Some(Ok(None)) => return Err(refused("it streamed nothing".to_owned())),
+        Some(Ok(None)) => return Err(refused("the snapshot stream was empty".to_owned())),
         Some(Err(status)) => return Err(refused(crate::client::status_text(&status))),
-        None => return Err(refused("no answer in time".to_owned())),
+        None => return Err(refused("timed out waiting for the snapshot".to_owned())),
     };
     let header = first.header.unwrap_or_default();
     if header.revision < least {
@@ -322,22 +332,35 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
         server_version: first.version.clone(),
         estimate: first.remaining_bytes.saturating_add(first.blob.len() as u64),
         chain: None,
+        lineage,
+        serializable: stale,
     };
     Ok(Stream { endpoint, source, first: Some(first), rest, _client: client })
 }
 
-/// The backup of this name, or the newest one.
-pub(super) async fn one(place: &Place, name: Option<&str>) -> Result<Manifest, Failure> {
-    let Some(text) = name else {
-        return newest(place).await?.ok_or_else(|| {
-            Failure::new(code::ERROR, format!("{} holds no backup that can be used", place.shown()))
-                .hint("`conclavectl backup list` shows what is there.")
-        });
-    };
+/// The named backup, or the newest full backup.
+async fn to_fetch(place: &Place, name: Option<&str>, allow_incomplete: bool) -> Result<Manifest, Failure> {
+    if let Some(name) = name {
+        return by_name(place, name).await;
+    }
+    let inventory = Inventory::read(place).await?;
+    let selection = inventory.select(Until::End)?;
+    selection.confirm(allow_incomplete)?;
+    let (newest, end) = (selection.history.newest(), selection.base.end());
+    if end.index > newest.index {
+        eprintln!(
+            "Warning: this full backup ends at revision {}; `backup restore` also applies the increments up to revision {}",
+            newest.revision, end.revision
+        );
+    }
+    Ok(newest.clone())
+}
+
+pub(super) async fn by_name(place: &Place, text: &str) -> Result<Manifest, Failure> {
     let text = text.trim_end_matches(".json").trim_end_matches(".archive");
     let missing = || {
         Failure::new(code::ERROR, format!("{} holds no backup {}", place.shown(), quote(text.as_bytes())))
-            .hint("`conclavectl backup list` shows what is there.")
+            .hint(LIST_HINT)
     };
     let name = Name::parse(text).ok_or_else(missing)?;
     let state = named(place, &name).await?.ok_or_else(missing)?;
@@ -356,24 +379,32 @@ async fn judge(place: &Place, manifest: &Manifest) -> Result<(), Failure> {
     done
 }
 
-async fn verify(place: &Place, args: &[String], all: bool, trial_in: Option<&Path>) -> Result<(), Failure> {
-    let manifests = match (args, all) {
-        ([], false) => vec![one(place, None).await?],
-        ([name], false) => vec![one(place, Some(name)).await?],
-        ([], true) => {
-            let catalog = catalog(place).await?;
-            let damaged = catalog.backups.iter().filter_map(|entry| Some((&entry.name, entry.state.as_ref().err()?)));
-            let mut bad = 0;
-            for (name, why) in damaged {
-                eprintln!("Error: {name} in {}: {why}", place.shown());
-                bad += 1;
-            }
-            let good: Vec<Manifest> = catalog.good().cloned().collect();
-            return verify_all(place, &good, bad, trial_in).await;
+async fn verify(place: &Place, args: &[String], all: bool, test_restore_dir: Option<&Path>) -> Result<(), Failure> {
+    match (args, all) {
+        ([], false) => {
+            let inventory = Inventory::read(place).await?;
+            let selection = inventory.select(Until::End)?;
+            // The backups that `restore` and `fetch` would use.
+            let mut manifests = vec![selection.base.backup.clone(), selection.history.newest().clone()];
+            manifests.dedup();
+            verify_all(place, &manifests, 0, test_restore_dir).await?;
+            selection.confirm(false)
         }
-        _ => return Err(Failure::bad_args("backup verify expects at most one name, or --all")),
-    };
-    verify_all(place, &manifests, 0, trial_in).await
+        ([name], false) => verify_all(place, &[by_name(place, name).await?], 0, test_restore_dir).await,
+        ([], true) => {
+            let inventory = Inventory::read(place).await?;
+            let mut bad = 0;
+            for entry in &inventory.catalog.backups {
+                if let Err(why) = &entry.state {
+                    eprintln!("Error: {} in {}: {why}", entry.name, place.shown());
+                    bad += 1;
+                }
+            }
+            let good: Vec<_> = inventory.bases().map(|base| base.backup.clone()).collect();
+            verify_all(place, &good, bad, test_restore_dir).await
+        }
+        _ => Err(Failure::bad_args("backup verify expects at most one name, or --all")),
+    }
 }
 
 /// A backup and its increments up to the entry `next`, behind which another one that is verified goes on.
@@ -393,13 +424,13 @@ async fn verify_all(
     place: &Place,
     manifests: &[Manifest],
     mut bad: usize,
-    trial_in: Option<&Path>,
+    test_restore_dir: Option<&Path>,
 ) -> Result<(), Failure> {
     let chains = Chains::list(place).await?;
     for (at, manifest) in manifests.iter().enumerate() {
         let next = manifests[at + 1..].iter().find(|next| next.chain == manifest.chain);
-        let verified = match trial_in {
-            Some(folder) => backup_restore::rehearse(place, manifest, folder).await,
+        let verified = match test_restore_dir {
+            Some(folder) => backup_restore::test_restore(place, manifest, folder).await,
             None => verify_one(place, &chains, manifest, next.map_or(u64::MAX, |next| next.index)).await,
         };
         match verified {
@@ -412,7 +443,7 @@ async fn verify_all(
         }
     }
     if bad > 0 {
-        return Err(Failure::new(code::ERROR, format!("{bad} backups are not sound")));
+        return Err(Failure::new(code::ERROR, format!("{bad} backups failed verification")));
     }
     Ok(())
 }
@@ -421,7 +452,7 @@ async fn verify_all(
 pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
     let cannot = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
     if file.symlink_metadata().is_ok() {
-        return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Nothing is written over."));
+        return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Choose another file name."));
     }
     let mut part = Part::begin(file)?;
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
@@ -435,67 +466,56 @@ pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Re
     part.finish()
 }
 
-async fn prune(place: &Place, rules: Rules, dry_run: bool, verify: bool) -> Result<(), Failure> {
-    let plan = decide(place, rules, verify).await?;
+async fn prune(place: &Place, rules: Rules, scope: Scope<'_>, dry_run: bool, verify: bool) -> Result<(), Failure> {
+    let plan = decide(place, rules, scope, verify).await?;
     let mut text = String::new();
     if dry_run {
         let line = |word: &str, name: &Name, why: &str| format!("would {word} {name}: {why}\n");
         plan.delete.iter().for_each(|name| text += &line("delete", name, "no rule keeps it"));
-        plan.unfinished.iter().for_each(|name| text += &line("delete", name, "an upload that never ended"));
+        plan.unfinished.iter().for_each(|name| text += &line("delete", name, "an abandoned upload"));
+        if !plan.increments.is_empty() {
+            text += &format!("would delete {} increments: no kept backup needs them\n", plan.increments.len());
+        }
         plan.keep.iter().for_each(|(name, why)| text += &line("keep", name, why.text()));
         return emit(text.as_bytes());
     }
-    carry_out(place, &plan, |what| emit(format!("deleted {what}\n").as_bytes())).await?;
+    sweep(place, &plan, |what| emit(format!("deleted {what}\n").as_bytes())).await?;
     emit(format!("{} backups kept, {} deleted\n", plan.keep.len(), plan.delete.len()).as_bytes())
 }
 
-/// Deletes the backups, and then the increments that none needs any more.
-pub(super) async fn carry_out(
-    place: &Place,
-    plan: &Plan,
-    gone: impl Fn(String) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    sweep(place, plan, |name| gone(name.to_string())).await?;
-    match Chains::list(place).await?.sweep(place, &catalog(place).await?, Utc::now()).await? {
-        0 => Ok(()),
-        count => gone(format!("{count} increments")),
+/// Plans a prune. With `verify`, first reads everything that the latest point of each history depends on.
+pub(super) async fn decide(place: &Place, rules: Rules, scope: Scope<'_>, verify: bool) -> Result<Plan, Failure> {
+    let inventory = Inventory::read(place).await?;
+    if let Scope::Cluster(id) = scope
+        && inventory.bases().all(|base| base.backup.cluster != id)
+    {
+        return Err(
+            Failure::new(code::ERROR, format!("{} holds no backup of cluster {id}", place.shown())).hint(LIST_HINT)
+        );
     }
-}
-
-/// What may go. With `verify` the newest good one of each cluster is read first: if that is not sound, the older ones are
-/// all there is.
-pub(super) async fn decide(place: &Place, rules: Rules, verify: bool) -> Result<Plan, Failure> {
-    let catalog = catalog(place).await?;
-    let plan = plan(&catalog, rules, Utc::now());
+    let plan = plan(&inventory, rules, scope, Utc::now());
     if verify && !plan.delete.is_empty() {
-        for manifest in catalog.good() {
-            if plan.keep.iter().any(|(name, why)| *why == Kept::Newest && name.to_string() == manifest.name) {
-                judge(place, manifest).await.map_err(|failure| failure.hint("Nothing was deleted."))?;
-            }
+        let essential = plan.keep.iter().filter(|(_, why)| matches!(why, Kept::Newest | Kept::ChainBase));
+        let essential: Vec<_> = essential.map(|(name, _)| name.to_string()).collect();
+        for base in inventory.bases().filter(|base| essential.contains(&base.backup.name)) {
+            let verified = verify_one(place, &inventory.chains, &base.backup, u64::MAX).await;
+            verified.map_err(|failure| failure.hint("Nothing was deleted."))?;
         }
     }
     Ok(plan)
 }
 
-/// For each chain its oldest backup and its last increment: every point between them can be restored.
-fn spans<'c>(catalog: &'c Catalog, chains: &Chains) -> Vec<(&'c Manifest, Increment)> {
-    let mut seen = std::collections::BTreeSet::new();
-    let oldest = catalog.good().filter(|backup| seen.insert(&backup.chain));
-    oldest
-        .filter_map(|backup| Some((backup, *chains.of(backup).last().filter(|end| end.last > backup.index)?)))
-        .collect()
-}
-
-fn span_text((from, to): &(&Manifest, Increment)) -> String {
+fn span_text(base: &&Base) -> String {
+    let (from, to) = (&base.backup, base.end());
     format!("any point from revision {} ({:?}) to {} ({:?})\n", from.revision, from.created, to.revision, to.time)
 }
 
-fn span_json((from, to): &(&Manifest, Increment)) -> serde_json::Value {
-    serde_json::json!({ "from": from.name, "to_revision": to.revision, "to_time": to.time })
+fn span_json(base: &&Base) -> serde_json::Value {
+    serde_json::json!({ "from": base.backup.name, "to_revision": base.end().revision, "to_time": base.end().time })
 }
 
-fn list(format: Format, catalog: &Catalog, chains: &Chains) -> Result<(), Failure> {
-    let spans = spans(catalog, chains);
+fn list(format: Format, inventory: &Inventory) -> Result<(), Failure> {
+    let (catalog, spans) = (&inventory.catalog, inventory.spans());
     let unfinished = catalog.unfinished.iter().map(|(name, _)| name.to_string());
     let text = match format {
         Format::Simple => {
@@ -552,7 +572,7 @@ fn list(format: Format, catalog: &Catalog, chains: &Chains) -> Result<(), Failur
             draw(&["NAME", "CLUSTER", "REVISION", "KEYS", "SIZE"], &rows)
         }
         Format::Fields | Format::Protobuf => {
-            return Err(format.not_supported().hint("There are simple, table and json."));
+            return Err(format.not_supported().hint("Use simple, table or json."));
         }
     };
     emit(text.as_bytes())

@@ -1,4 +1,4 @@
-//! `backup restore`, and the same as a trial whose folder is thrown away.
+//! `backup restore`, and test restores into a temporary directory.
 
 use std::{
     fs::{self, OpenOptions},
@@ -19,11 +19,11 @@ use conclave_server::{
 };
 
 use super::{
-    backup::{fetch, one},
+    backup::{by_name, fetch},
     restore,
 };
 use crate::{
-    backup::{Chains, Manifest, Place, catalog, read_increments},
+    backup::{Chains, Inventory, LIST_HINT, Manifest, Place, read_increments},
     cli::{Globals, Moment, NewMember},
     failure::{Failure, code},
     print::{Progress, emit},
@@ -79,21 +79,25 @@ pub(super) async fn run(
     let work = restore::work(member)?;
     match Building::may_begin(&work.data_dir) {
         Err(DataDirError::Occupied(_)) if once => {
-            return emit(format!("{} holds a member, and stays as it is\n", work.data_dir.display()).as_bytes());
+            return emit(
+                format!("{} already holds a member; nothing was restored\n", work.data_dir.display()).as_bytes(),
+            );
         }
         Err(error) => return Err(restore::failure(&error.into())),
         Ok(()) => {}
     }
     let until = moment.to_revision.map(|revision| Until::Revision(Revision(revision)));
     let until = until.or(moment.to_time.map(|time| Until::Time(time.timestamp_millis())));
-    let backup = match until {
-        Some(until) if name.is_none() => catalog(place).await?.good().rfind(|backup| backup.is_before(until)).cloned(),
-        _ => Some(one(place, name).await?).filter(|backup| backup.is_before(until.unwrap_or(Until::End))),
+    let backup = match (name, until) {
+        (Some(name), None) => by_name(place, name).await?,
+        (Some(name), Some(until)) => named_base(place, name, until).await?,
+        (None, _) => {
+            let inventory = Inventory::read(place).await?;
+            let selection = inventory.select(until.unwrap_or(Until::End))?;
+            selection.confirm(moment.allow_incomplete)?;
+            selection.base.backup.clone()
+        }
     };
-    let backup = backup.ok_or_else(|| {
-        Failure::new(code::ERROR, "a restore goes forward from a backup, and there is none that is early enough")
-            .hint("`conclavectl backup list` shows what is there.")
-    })?;
     let fetched =
         Fetched::beside(&work.data_dir, place, &backup, until.or(name.is_none().then_some(Until::End))).await?;
     restore::make(
@@ -103,8 +107,17 @@ pub(super) async fn run(
     )
 }
 
+/// The named backup as the inventory has it, that is, without a chain that belongs to another history.
+async fn named_base(place: &Place, name: &str, until: Until) -> Result<Manifest, Failure> {
+    let (name, inventory) = (by_name(place, name).await?.name, Inventory::read(place).await?);
+    let base = inventory.bases().find(|base| base.backup.name == name && base.backup.is_before(until));
+    base.map(|base| base.backup.clone()).ok_or_else(|| {
+        Failure::new(code::ERROR, format!("{name} is not early enough for the requested point")).hint(LIST_HINT)
+    })
+}
+
 /// Restores a backup and all that follows it below a folder, reads what came of it, and says so.
-pub(super) async fn rehearse(place: &Place, backup: &Manifest, within: &Path) -> Result<String, Failure> {
+pub(super) async fn test_restore(place: &Place, backup: &Manifest, within: &Path) -> Result<String, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
     let folder = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
     let (data_dir, name) = (folder.path().join("data"), "trial".to_owned());
@@ -129,5 +142,5 @@ pub(super) async fn rehearse(place: &Place, backup: &Manifest, within: &Path) ->
         Ok((revision, keys))
     });
     let (revision, keys) = done.await.expect("it does not panic and is not aborted").map_err(|error| failed(&error))?;
-    Ok(format!("{} was restored on trial: revision {revision}, {keys} keys", backup.name))
+    Ok(format!("{} passed a test restore: revision {revision}, {keys} keys", backup.name))
 }

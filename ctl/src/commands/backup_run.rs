@@ -10,13 +10,13 @@ use tokio::sync::watch;
 
 use super::{
     Session,
-    backup::{Made, Stop, carry_out, create, decide},
-    backup_restore::rehearse,
+    backup::{Made, Stop, create, decide},
+    backup_restore::test_restore,
     backup_ship::Shipper,
-    serializable,
+    endpoint, serializable,
 };
 use crate::{
-    backup::{Chains, Manifest, Place, Pulse, Rules, due, newest, pause},
+    backup::{Increment, Inventory, Manifest, Name, Place, Pulse, Rules, Scope, due, named, pause, sweep},
     cli::{Schedule, Taken},
     failure::{Failure, code},
     print::emit,
@@ -47,20 +47,24 @@ struct Run<'r> {
     pulse: RefCell<Pulse>,
     /// The one that is being written.
     chain: watch::Sender<Option<String>>,
+    /// The full backup that new increments build on.
+    base: RefCell<Option<Name>>,
+    /// Set when that backup has been deleted or damaged.
+    base_lost: watch::Sender<bool>,
 }
 
 fn check(taken: &Taken, schedule: &Schedule) -> Result<(), Failure> {
     let wrong = match schedule {
-        Schedule { retries: ..0, .. } => "--retries is a number from 0 on",
-        Schedule { max_missed: ..0, .. } => "--max-missed is a number from 0 on",
-        _ if schedule.every < SHORTEST => "--every is a second at least, like 15m or 24h",
+        Schedule { retries: ..0, .. } => "--retries must not be negative",
+        Schedule { max_missed: ..0, .. } => "--max-missed must not be negative",
+        _ if schedule.every < SHORTEST => "--every must be at least 1s, such as 15m or 24h",
         Schedule { increments_every: Some(every), .. } if !INCREMENTS.contains(every) => {
-            "--increments-every is from 1s to 5m: members do not keep their log for longer"
+            "--increments-every must be between 1s and 5m, because members keep their log only briefly"
         }
         _ if serializable(&taken.consistency)? && schedule.increments_every.is_some() => {
-            "--increments-every needs a majority, and does not go with --consistency=s"
+            "--increments-every needs a quorum and cannot be combined with --consistency=s"
         }
-        Schedule { trial_in: Some(folder), .. } if !folder.is_dir() => "--trial-in names no folder",
+        Schedule { test_restore_dir: Some(folder), .. } if !folder.is_dir() => "--test-restore-dir is not a directory",
         _ => return Ok(()),
     };
     Err(Failure::bad_args(wrong))
@@ -75,21 +79,32 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     check(taken, schedule)?;
     let mut stop = Stop::new()?;
-    // Who may only write cannot look, and begins at once.
-    let found = newest(place).await.inspect_err(|why| log(&format!("cannot see what is there: {}", line(why))));
-    let found = found.ok().flatten().filter(|backup| place.may_read(backup).is_ok());
+    // Credentials that cannot list are enough for full backups; the first one is then due at once.
+    let inventory = Inventory::read(place).await;
+    let inventory = inventory.inspect_err(|why| log(&format!("cannot list existing backups: {}", line(why))));
+    let resumed = match inventory {
+        Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
+        Err(_) => None,
+    };
+    let (found, end) = resumed.filter(|(backup, _)| place.may_read(backup).is_ok()).unzip();
     log(&match &found {
-        Some(backup) => format!("the newest backup in {} was begun at {}", place.shown(), shown(backup.created)),
-        None => format!("there is no backup in {} yet", place.shown()),
+        Some(backup) => format!("the newest backup in {} started at {}", place.shown(), shown(backup.created)),
+        None => format!("this cluster has no backup in {} yet", place.shown()),
     });
-    let run =
-        Run { session, place, taken, schedule, rules, pulse: RefCell::default(), chain: watch::Sender::new(None) };
+    let run = Run {
+        session,
+        place,
+        taken,
+        schedule,
+        rules,
+        pulse: RefCell::default(),
+        chain: watch::Sender::new(None),
+        base: RefCell::default(),
+        base_lost: watch::Sender::new(false),
+    };
     found.iter().for_each(|backup| run.has(backup, Duration::ZERO));
     let Some(every) = schedule.increments_every else { return run.backups(found, &mut stop).await };
-    let end = match &found {
-        Some(backup) => Chains::list(place).await?.of(backup).last().copied(),
-        None => None,
-    };
+    let end = end.flatten();
     run.chain.send_replace(end.map(|end| end.chain()));
     let mut shipper = Shipper::new(session, place, end);
     run.ship(&mut shipper).await?;
@@ -97,7 +112,7 @@ pub(super) async fn run(
         loop {
             tokio::time::sleep(every).await;
             if let Err(failure) = run.ship(&mut shipper).await {
-                log(&format!("no increment: {}", line(&failure)));
+                log(&format!("increment failed: {}", line(&failure)));
             }
         }
     };
@@ -107,6 +122,31 @@ pub(super) async fn run(
     };
     // What happened up to the end is stored too.
     ended.and(run.ship(&mut shipper).await)
+}
+
+/// The backup and increment to continue from. Backups of other clusters must not postpone this cluster's first one.
+async fn resume_point(
+    session: &Session,
+    inventory: &Inventory,
+    with_increments: bool,
+) -> Option<(Manifest, Option<Increment>)> {
+    inventory.histories.last()?;
+    let mut header = None;
+    for target in &session.config.targets {
+        let mut client = endpoint::alone(session, target.clone());
+        let deadline = client.deadline();
+        if let Ok(status) = endpoint::status(&mut client, deadline).await {
+            header = status.header;
+            break;
+        }
+    }
+    let history = inventory.histories.iter().rfind(|history| {
+        let Manifest { cluster, revision, .. } = history.newest();
+        header.is_none_or(|now| *cluster == format!("{:016x}", now.cluster_id) && *revision <= now.revision)
+    })?;
+    let base =
+        history.bases.iter().max_by_key(|base| base.chain_end.filter(|_| with_increments).map(|end| end.last))?;
+    Some((base.backup.clone(), base.chain_end))
 }
 
 fn shown(time: DateTime<Utc>) -> String {
@@ -120,18 +160,35 @@ impl Run<'_> {
     }
 
     fn has(&self, backup: &Manifest, took: Duration) {
+        self.base.replace(Some(backup.parsed_name()));
+        self.base_lost.send_replace(false);
         let (last_success, revision, bytes) = (Some(backup.created), backup.revision, backup.archive.bytes);
         self.note(|pulse| *pulse = Pulse { last_success, revision, bytes, took, missed: 0, ..*pulse });
     }
 
     async fn ship(&self, shipper: &mut Shipper<'_>) -> Result<(), Failure> {
+        let before = shipper.end.map(|end| end.last);
         shipper.ship().await?;
         let chain = shipper.end.map(|end| end.chain());
         if self.chain.send_replace(chain.clone()).is_some_and(|before| Some(before) != chain) {
-            log("no member's log goes on from the last increment: they begin anew, with a backup");
+            log("no member's log continues from the last increment; starting a new chain with a full backup");
         }
         self.note(|pulse| pulse.shipped = shipper.end.map(|end| end.time));
+        if shipper.end.map(|end| end.last) != before {
+            self.check_base().await;
+        }
         Ok(())
+    }
+
+    /// Requests a full backup if the one that the increments need is gone, for example through a lifecycle rule.
+    async fn check_base(&self) {
+        let Some(base) = self.base.borrow().clone() else { return };
+        let is_lost = matches!(named(self.place, &base).await, Ok(None | Some(Err(_))));
+        // A newer backup may have replaced it during the check.
+        if is_lost && self.base.borrow_mut().take_if(|current| *current == base).is_some() {
+            log(&format!("the base of the increments is missing or damaged; taking a full backup to replace {base}"));
+            self.base_lost.send_replace(true);
+        }
     }
 
     async fn backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
@@ -141,6 +198,9 @@ impl Run<'_> {
         let mut proven = false;
         while self.wait(begun, &chain, stop).await {
             (begun, chain) = (Some(Utc::now()), self.chain.borrow().clone());
+            if self.base_lost.send_replace(false) {
+                newest = None;
+            }
             match self.attempts(stop).await {
                 Ok(made) => {
                     proven = true;
@@ -149,14 +209,14 @@ impl Run<'_> {
                     // The one before has increments behind it, which are tried with it.
                     let before =
                         newest.replace(made.manifest.clone()).filter(|before| chain.is_some() && before.chain == chain);
-                    self.clear(&before.unwrap_or(made.manifest)).await;
+                    self.clear(before.as_ref().unwrap_or(&made.manifest), Scope::HistoryOf(&made.manifest.name)).await;
                 }
                 Err(failure) if failure.code == code::INTERRUPTED && stop.was_called() => {
                     log(&line(&failure));
                     return Err(Failure::silent(code::INTERRUPTED));
                 }
                 Err(failure) => {
-                    log(&format!("no backup: {}", line(&failure)));
+                    log(&format!("backup failed: {}", line(&failure)));
                     self.note(|pulse| pulse.missed += 1);
                     if !proven || i64::from(self.pulse.borrow().missed) == self.schedule.max_missed {
                         // Whatever it was: 5 is for those who were told to stop.
@@ -171,7 +231,7 @@ impl Run<'_> {
 
     /// Until it is time, or another chain needs a backup to begin with. False: it was told to stop.
     async fn wait(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
-        let mut chains = self.chain.subscribe();
+        let (mut chains, mut base_lost) = (self.chain.subscribe(), self.base_lost.subscribe());
         while !stop.was_called() {
             let left = due(last, self.schedule.every, Utc::now());
             if left.is_zero() {
@@ -180,6 +240,7 @@ impl Run<'_> {
             tokio::select! {
                 () = tokio::time::sleep(left.min(NAP)) => {}
                 _ = chains.wait_for(|now| now.is_some() && now != chain) => return true,
+                _ = base_lost.wait_for(|lost| *lost) => return true,
                 () = stop.called() => {}
             }
         }
@@ -199,7 +260,7 @@ impl Run<'_> {
                 return Err(failure);
             }
             let pause = pause(failed);
-            log(&format!("attempt {failed} failed, the next in {} s: {}", pause.as_secs(), line(&failure)));
+            log(&format!("attempt {failed} failed, retrying in {} s: {}", pause.as_secs(), line(&failure)));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = stop.called() => return Err(failure),
@@ -208,13 +269,13 @@ impl Run<'_> {
     }
 
     /// Tries a backup if that is due, and then lets old ones go. What fails is done the next time: the backup is there, and that counts.
-    async fn clear(&self, backup: &Manifest) {
-        let is_due = due(self.pulse.borrow().rehearsed, self.schedule.trial_every, Utc::now()).is_zero();
-        if let Some(folder) = self.schedule.trial_in.as_ref().filter(|_| is_due) {
-            match rehearse(self.place, backup, folder).await {
+    async fn clear(&self, backup: &Manifest, scope: Scope<'_>) {
+        let is_due = due(self.pulse.borrow().rehearsed, self.schedule.test_restore_interval, Utc::now()).is_zero();
+        if let Some(folder) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
+            match test_restore(self.place, backup, folder).await {
                 Ok(text) => log(&text),
                 Err(failure) => {
-                    return log(&format!("a restore on trial FAILED, and old backups stay: {}", line(&failure)));
+                    return log(&format!("test restore failed; skipping pruning: {}", line(&failure)));
                 }
             }
             self.note(|pulse| pulse.rehearsed = Some(Utc::now()));
@@ -224,9 +285,10 @@ impl Run<'_> {
             log(&format!("deleted {what}"));
             Ok(())
         };
-        let cleared = async { carry_out(self.place, &decide(self.place, rules, self.taken.verify).await?, gone).await };
+        let cleared =
+            async { sweep(self.place, &decide(self.place, rules, scope, self.taken.verify).await?, gone).await };
         if let Err(failure) = cleared.await {
-            log(&format!("old backups stay: {}", line(&failure)));
+            log(&format!("pruning failed: {}", line(&failure)));
         }
     }
 }

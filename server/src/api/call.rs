@@ -112,7 +112,8 @@ impl Api {
                 }
             };
         }
-        reply_with(self.stream(method, messages, metadata, deadline, tally))
+        let response = reply_with(Rc::clone(&self).stream(method, messages, metadata, deadline, tally));
+        if method == Method::AdminArchive { super::lineage::attach(&self, response).await } else { response }
     }
 
     /// What etcd's interceptors check before any handler.

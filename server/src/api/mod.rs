@@ -49,6 +49,7 @@ mod jwt;
 mod kv;
 mod lease;
 mod line;
+mod lineage;
 mod lines;
 mod lock;
 mod locks;
@@ -89,6 +90,7 @@ pub use health::Busy;
 pub use incoming::Incoming;
 pub use jwt::Jwt;
 pub use line::seats;
+pub use lineage::LINEAGE_HEADER;
 pub use lines::Followers;
 pub use method::{Method, Shape};
 pub use passwords::Passwords;
@@ -151,6 +153,7 @@ pub struct Api {
     readers: Arc<Readers>,
     rooms: Rooms,
     passwords: Arc<Passwords>,
+    data_dir: std::path::PathBuf,
     shares: Arc<Shares>,
     rates: Arc<Rates>,
     /// None: simple tokens are given out.
@@ -174,6 +177,7 @@ pub struct Common {
     pub readers: Arc<Readers>,
     pub rooms: Rooms,
     pub passwords: Arc<Passwords>,
+    pub data_dir: std::path::PathBuf,
     pub shares: Arc<Shares>,
     pub rates: Arc<Rates>,
     /// None: simple tokens are given out.
@@ -203,6 +207,7 @@ impl Api {
             readers: common.readers,
             rooms: common.rooms,
             passwords: common.passwords,
+            data_dir: common.data_dir,
             shares: common.shares,
             rates: common.rates,
             jwt: common.jwt,

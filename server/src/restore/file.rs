@@ -33,7 +33,7 @@ pub enum BadFile {
     Newer { path: PathBuf, what: String },
     #[error("{path}: {why}")]
     Etcd { path: PathBuf, why: Unfit },
-    #[error("{path}: its parts do not fit together ({what})")]
+    #[error("{path}: the snapshot is inconsistent ({what})")]
     Inconsistent { path: PathBuf, what: &'static str },
 }
 

@@ -45,7 +45,7 @@ pub enum RestoreFailed {
     Folder(#[from] DataDirError),
     #[error(transparent)]
     Members(#[from] StartError),
-    #[error("revision {revision} and {bump} more: there are not so many revisions")]
+    #[error("adding {bump} to revision {revision} exceeds the largest revision; lower --bump-revision")]
     Revision { revision: Revision, bump: u64 },
     #[error(transparent)]
     Increment(#[from] BadIncrement),

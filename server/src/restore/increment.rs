@@ -34,15 +34,15 @@ pub const MAX_INCREMENT_BYTES: u64 = 2 * crate::types::MAX_ENTRY_BYTES as u64 + 
 pub enum BadIncrement {
     #[error("an increment cannot be read: {0}")]
     Unread(#[from] io::Error),
-    #[error("an increment is none, or was cut or altered")]
+    #[error("an increment is truncated or corrupt")]
     Damaged,
     #[error("an increment was written by a later version: restore it with that one")]
     Newer,
     #[error("the increments lack entry {0}")]
     Gap(LogIndex),
-    #[error("at entry {0} the increments are of another history than the backup")]
+    #[error("at entry {0} the increments belong to another history than the backup")]
     Foreign(LogIndex),
-    #[error("the increments end at revision {0}, before the one that was asked for")]
+    #[error("the increments end at revision {0}, before the requested one")]
     Short(Revision),
 }
 

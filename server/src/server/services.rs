@@ -166,7 +166,6 @@ impl Services {
             requests: Room::new(config.limits.incomplete_bytes),
         };
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
-        let busy = Busy::new(config.gates.stop_on_defragment);
         let audit = http.audited.as_ref().zip(config.log.audit.as_ref());
         let audit = audit.map(|(counts, config)| start_audit(config, counts)).transpose()?;
         let common = Common {
@@ -174,13 +173,14 @@ impl Services {
             readers,
             rooms,
             passwords,
+            data_dir: config.data_dir.clone(),
             shares: Arc::new(Shares::new(config.limits.requests_per_user)),
             rates: Arc::default(),
             jwt,
             audit,
             traces,
             signals,
-            busy,
+            busy: Busy::new(config.gates.stop_on_defragment),
             seats: seats(),
             followers: Arc::default(),
             certificates,

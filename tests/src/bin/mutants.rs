@@ -111,6 +111,7 @@ fn fails(options: &Options, test: &str, mutant: Option<&str>) -> Result<Option<S
     let output = as_mutant(process::cargo(), mutant)
         // The operator has no mutants. With fewer packages cargo would choose other features, and build all crates again.
         .args(["test", "--quiet", "--locked", "--workspace", "--exclude", "conclave-operator", "--lib"])
+        .args(["--bin", "conclavectl"])
         .args(options.built_with.iter().flat_map(|config| ["--config", config]))
         .args(["--features", "conclave-tests/mutants", "--", "--exact", test])
         .output()

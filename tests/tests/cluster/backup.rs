@@ -110,7 +110,7 @@ fn life(cloud: Cloud) -> Result<()> {
     let data_dir = format!("--data-dir={}", folder.path().join("member").display());
     ensure!(ok(store.run(&["restore", &from, &data_dir])?)?.contains("Restored "));
     refused(store.run(&["restore", &from, &data_dir])?, "holds a member already")?;
-    ensure!(ok(store.run(&["restore", &from, &data_dir, "--once"])?)?.contains("stays as it is"));
+    ensure!(ok(store.run(&["restore", &from, &data_dir, "--once"])?)?.contains("nothing was restored"));
     ensure!(std::fs::read_dir(folder.path())?.count() == 2, "only the member's folder is new");
 
     let dry = ok(store.run(&["prune", &from, "--keep-last=1", "--dry-run"])?)?;
@@ -128,13 +128,13 @@ fn refusals(cloud: Cloud) -> Result<()> {
     let Some(setup) = Setup::new(cloud, 0)? else { return Ok(()) };
     let store = &setup.store;
     let elsewhere = store.url("nowhere", "prod");
-    let missing = if cloud == Cloud::Folder { "is no folder" } else { "here is no such bucket" };
+    let missing = if cloud == Cloud::Folder { "is not a directory" } else { "here is no such bucket" };
     refused(store.run(&["create", &format!("--to={elsewhere}"), &setup.endpoint])?, missing)?;
     refused(store.run(&["list", &format!("--from={elsewhere}")])?, missing)?;
     if let Some(wrong) = store.wrong_credentials() {
         let mut create = store.command(&["create", &setup.to(), &setup.endpoint])?;
         create.envs([wrong]);
-        refused(run_to_end(create)?, "Who asks is taken from")?;
+        refused(run_to_end(create)?, "Credentials come from")?;
     }
     let nobody = store.run(&["create", &setup.to(), "--endpoints=127.0.0.1:1", "--command-timeout=500ms"])?;
     ensure!(nobody.status.code() == Some(5) && nobody.stderr.contains("--consistency=s"), "{nobody:?}");

@@ -223,6 +223,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             readers,
             rooms,
             passwords,
+            data_dir: std::path::PathBuf::new(),
             shares: Arc::new(Shares::new(0)),
             rates: Arc::default(),
             jwt: None,

@@ -62,6 +62,11 @@ impl<Io: LogIo> KnownPeers<Io> {
         self.peers.get(&member).copied()
     }
 
+    /// The incarnations of all peers that this member has met.
+    pub fn incarnations(&self) -> impl Iterator<Item = u64> {
+        self.peers.values().copied()
+    }
+
     /// Remembers a member that was not known, durably before it comes back.
     ///
     /// # Errors

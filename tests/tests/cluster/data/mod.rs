@@ -1,10 +1,13 @@
 //! Data that moves, goes bad or goes away: in and out of etcd, mirrors, points in time, members that heal, disks that are slow.
 
+mod backup_model;
 mod deleted;
 mod integrity;
+mod interrupt;
 mod migration;
 mod mirror;
 mod point_in_time;
+mod replaced_source;
 
 use std::{path::Path, process::Command};
 

@@ -129,7 +129,7 @@ fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
     let cut = altered[..altered.len() - 1].to_vec();
     altered[60] ^= 1;
     for (bytes, why) in
-        [(Some(altered), "altered"), (Some(cut), "cut"), (Some(another), "another one"), (None, "is missing")]
+        [(Some(altered), "altered"), (Some(cut), "truncated"), (Some(another), "match its name"), (None, "is missing")]
     {
         bytes.map_or_else(|| fs::remove_file(victim), |bytes| fs::write(victim, bytes))?;
         restore(FROM, why)?;
@@ -174,7 +174,41 @@ async fn backups_are_tried_and_increments_go_with_them() -> Result<()> {
     goes_on(folder, "last_trial").await?;
     let last = put(&client, "last", 1, 0).await?;
     running.stop()?;
-    let said = done(folder, &format!("conclavectl backup verify {FROM} --all --trial-in=."))?;
-    ensure!(said.matches(&format!("on trial: revision {last}, 6 keys")).count() >= 2, "{said}");
+    let said = done(folder, &format!("conclavectl backup verify {FROM} --all --test-restore-dir=."))?;
+    ensure!(said.matches(&format!("test restore: revision {last}, 6 keys")).count() >= 2, "{said}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_schedule_replaces_a_deleted_base() -> Result<()> {
+    let (dir, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    let (dir, client) = (dir.path(), Client::connect(&cluster.urls()[0]).await?);
+    let running = run(dir, &cluster, "")?;
+    running.lines.recv_timeout(PATIENCE)?;
+    files(dir, "place")?.iter().try_for_each(fs::remove_file)?;
+    put(&client, "after the deletion", 1, 0).await?;
+    running.lines.recv_timeout(PATIENCE).context("another full backup")?;
+    let last = put(&client, "last", 1, 0).await?;
+    ensure!(running.stop()? == Some(0));
+    comes_back(dir, "", &client, last).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_schedule_prunes_only_its_own_cluster() -> Result<()> {
+    let (dir, other) = (prepare()?, Cluster::unproxied(Kind::Conclave, 3, Vec::new())?);
+    let dir = dir.path();
+    for url in other.urls() {
+        done(dir, &format!("conclavectl backup create --to=place --encryption-key-file=key --endpoints={url}"))?;
+    }
+    let (foreign, own) = (files(dir, "place")?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    let running = run(dir, &own, "--every=1s --keep-last=1")?;
+    (0..3).try_for_each(|_| running.lines.recv_timeout(PATIENCE).map(drop))?;
+    running.stop()?;
+    ensure!(foreign.iter().all(|file| file.exists()));
+    // Backups from different members of one cluster form one history.
+    let manifest: serde_json::Value = serde_json::from_slice(&fs::read(&foreign[1])?)?;
+    let id = manifest["cluster"].as_str().context("a cluster ID")?;
+    let report = done(dir, &format!("conclavectl backup prune {FROM} --keep-last=1 --cluster-id={id}"))?;
+    ensure!(report.contains("kept, 2 deleted"), "{report}");
     Ok(())
 }

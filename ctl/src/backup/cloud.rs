@@ -1,0 +1,118 @@
+//! Clients for S3, GCS and Azure. Flags override the environment, which overrides the defaults.
+
+use std::{ffi::OsString, sync::Arc, time::Duration};
+
+use conclave_server::mutants::{self, Mutant};
+use object_store::{
+    BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder,
+};
+use url::Url;
+
+use super::transport::Connector;
+use crate::failure::Failure;
+
+/// Enough to transfer an 8 MiB part at 70 kB/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a failing request is retried: enough to outlast a restart or throttling of the store.
+const RETRY_BUDGET: Duration = Duration::from_secs(60);
+const MIN_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The `--store-*` flags.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Access {
+    /// Replaces the cloud's endpoint; `http://` disables TLS.
+    pub(crate) endpoint: String,
+    /// A PEM file of CAs. The system's CAs stay trusted, because the same client fetches tokens from the cloud.
+    pub(crate) cacert: String,
+    pub(crate) skip_tls_verify: bool,
+}
+
+type Built = object_store::Result<Arc<dyn ObjectStore>>;
+
+impl Access {
+    /// HTTP settings from the variables that start with `prefix`, and from the flags.
+    pub(super) fn options(
+        &self,
+        prefix: &str,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<ClientOptions, Failure> {
+        let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_connect_timeout(CONNECT_TIMEOUT);
+        for (name, value) in environment {
+            let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
+                assert!(!mutants::is(Mutant::NonUtf8EnvironmentPanics), "a variable is not UTF-8");
+                continue;
+            };
+            if let Some(Ok(key)) = name.strip_prefix(prefix).map(|key| key.to_lowercase().parse::<ClientConfigKey>()) {
+                options = options.with_config(key, value);
+            }
+        }
+        if let Some(endpoint) = self.endpoint() {
+            let url = Url::parse(endpoint).ok().filter(|_| endpoint.bytes().all(|byte| byte.is_ascii_graphic()));
+            match url.as_ref().map(Url::scheme) {
+                Some("http") => options = options.with_allow_http(true),
+                Some("https") => {}
+                _ => {
+                    return Err(Failure::bad_args(format!(
+                        "--store-endpoint {endpoint:?} is not an http or https URL"
+                    )));
+                }
+            }
+        }
+        if !self.cacert.is_empty() {
+            let fail = |why: String| Failure::bad_args(format!("--store-cacert {}: {why}", self.cacert));
+            let pem = std::fs::read(&self.cacert).map_err(|error| fail(error.to_string()))?;
+            let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
+            let certificates = Certificate::from_pem_bundle(pem).map_err(|error| fail(error.to_string()))?;
+            if certificates.is_empty() {
+                return Err(fail("the file contains no PEM certificate".to_owned()));
+            }
+            options = options.with_allow_invalid_certificates(false);
+            options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
+        }
+        Ok(if self.skip_tls_verify { options.with_allow_invalid_certificates(true) } else { options })
+    }
+
+    fn endpoint(&self) -> Option<&str> {
+        (!self.endpoint.is_empty()).then(|| self.endpoint.trim_end_matches('/'))
+    }
+
+    pub(super) fn s3(&self, mut builder: AmazonS3Builder, options: ClientOptions) -> Built {
+        if let Some(endpoint) = self.endpoint() {
+            // The crate prefers this key, which is AWS_ENDPOINT_URL_S3, to the generic endpoint.
+            let is_generic = mutants::is(Mutant::EnvironmentEndpointWins);
+            let key = if is_generic { AmazonS3ConfigKey::Endpoint } else { AmazonS3ConfigKey::S3Endpoint };
+            builder = builder.with_config(key, endpoint);
+        }
+        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
+    }
+
+    pub(super) fn gcs(&self, mut builder: GoogleCloudStorageBuilder, options: ClientOptions) -> Built {
+        if let Some(endpoint) = self.endpoint() {
+            builder = builder.with_base_url(endpoint);
+        }
+        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
+    }
+
+    pub(super) fn azure(&self, mut builder: MicrosoftAzureBuilder, options: ClientOptions) -> Built {
+        if let Some(endpoint) = self.endpoint() {
+            // With AZURE_STORAGE_USE_EMULATOR the crate ignores the endpoint.
+            builder = builder.with_use_emulator(false).with_endpoint(endpoint.to_owned());
+        }
+        Ok(Arc::new(builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector).build()?))
+    }
+}
+
+/// The crate stops at whichever limit comes first, so the count must be out of reach within the budget.
+fn retry() -> RetryConfig {
+    let out_of_reach = RETRY_BUDGET.div_duration_f64(MIN_BACKOFF) as usize + 1;
+    RetryConfig {
+        backoff: BackoffConfig { init_backoff: MIN_BACKOFF, max_backoff: MAX_BACKOFF, base: 2. },
+        max_retries: if mutants::is(Mutant::StoreRetriesEndEarly) { 6 } else { out_of_reach },
+        retry_timeout: RETRY_BUDGET,
+    }
+}

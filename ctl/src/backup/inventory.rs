@@ -1,0 +1,149 @@
+//! The restorable points of a backup location. `list`, `restore`, `fetch`, `verify`, `prune` and `run` all use this view.
+//!
+//! A later name does not mean later data: clusters can share a location or an ID, a member can lag, and an older backup
+//! can reach further through its increments. Backups are therefore grouped into histories, and Raft indexes are compared
+//! only within a history. When in doubt a backup starts a new history, which costs storage but never data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use conclave_server::mutants::{self, Mutant};
+
+use super::{Catalog, Chains, Increment, Manifest, Place, catalog};
+use crate::failure::Failure;
+
+/// Allowance for clock skew and request latency between a schedule and a manual backup.
+const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(1);
+
+/// Everything that a location holds.
+pub(crate) struct Inventory {
+    pub(crate) catalog: Catalog,
+    pub(crate) chains: Chains,
+    /// The most recently written history is last.
+    pub(crate) histories: Vec<History>,
+}
+
+/// Backups of one Raft log: each contains all the writes of those before it.
+#[derive(Default)]
+pub(crate) struct History {
+    /// Never empty, and ordered by Raft index.
+    pub(crate) bases: Vec<Base>,
+    /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
+    pub(super) boundary: Option<String>,
+    lineage: BTreeSet<String>,
+    /// The last of its backups by name, as a position in the location.
+    position: usize,
+}
+
+/// A full backup and the end of its chain.
+pub(crate) struct Base {
+    pub(crate) backup: Manifest,
+    pub(crate) chain_end: Option<Increment>,
+}
+
+/// A position in a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Point {
+    pub(crate) index: u64,
+    pub(crate) revision: i64,
+    pub(crate) time: DateTime<Utc>,
+}
+
+impl Base {
+    /// The latest point that can be restored from this backup.
+    pub(crate) fn end(&self) -> Point {
+        let Manifest { index, revision, created, .. } = self.backup;
+        match self.chain_end.filter(|end| end.last > index) {
+            Some(end) => Point { index: end.last, revision: end.revision.max(revision), time: end.time.max(created) },
+            None => Point { index, revision, time: created },
+        }
+    }
+}
+
+impl History {
+    /// The full backup with the most data.
+    pub(crate) fn newest(&self) -> &Manifest {
+        &self.bases.last().expect("a history is never empty").backup
+    }
+
+    /// The backup that reaches the latest point, with the fewest increments.
+    pub(crate) fn furthest(&self) -> &Base {
+        let reach = |base: &&Base| if mutants::is(Mutant::RestoreSkipsIncrements) { 0 } else { base.end().index };
+        self.bases.iter().max_by_key(reach).expect("a history is never empty")
+    }
+
+    fn shares_lineage(&self, backup: &Manifest) -> bool {
+        backup.lineage.iter().any(|fingerprint| self.lineage.contains(fingerprint))
+    }
+
+    /// Whether the identities allow `backup` to belong here. Older releases record no lineage.
+    fn may_include(&self, backup: &Manifest) -> bool {
+        let is_unknown = self.lineage.is_empty() || backup.lineage.is_empty();
+        self.newest().cluster == backup.cluster
+            && (is_unknown || self.shares_lineage(backup) || mutants::is(Mutant::ClusterIdIsHistory))
+    }
+
+    /// Whether `backup` lacks writes that were stored before it was taken, although it should contain them.
+    fn is_rolled_back_in(&self, backup: &Manifest, chains: &Chains) -> bool {
+        let (newest, is_related) = (self.newest(), self.shares_lineage(backup));
+        let shares_chain = backup.chain.is_some() && backup.chain == newest.chain;
+        if is_related && (backup.serializable || shares_chain) {
+            return false;
+        }
+        let before = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
+        let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
+            let chain = chains.of(&base.backup);
+            let first_missing = chain.get(chain.partition_point(|one| one.revision <= backup.revision));
+            base.backup.chain != backup.chain && first_missing.is_some_and(|one| one.time < before)
+        });
+        backup.index < newest.index
+            || backup.revision < newest.revision
+            || backup.term < newest.term
+            || lacks_increments
+    }
+}
+
+impl Inventory {
+    pub(crate) async fn read(place: &Place) -> Result<Self, Failure> {
+        // A chain starts before its first backup, so in this order no listed backup lacks its chain.
+        let catalog = catalog(place).await?;
+        Ok(Self::new(catalog, Chains::list(place).await?))
+    }
+
+    pub(super) fn new(catalog: Catalog, chains: Chains) -> Self {
+        let mut backups: Vec<_> = catalog.good().cloned().collect();
+        backups.sort_by_key(|backup| (backup.created, backup.index));
+        let (mut histories, mut chain_owners) = (Vec::<History>::new(), BTreeMap::new());
+        for (position, mut backup) in backups.into_iter().enumerate() {
+            let at = match histories.iter().rposition(|history| history.may_include(&backup)) {
+                Some(at) if !histories[at].is_rolled_back_in(&backup, &chains) => at,
+                similar => {
+                    histories.push(History { boundary: similar.map(|_| backup.name.clone()), ..History::default() });
+                    histories.len() - 1
+                }
+            };
+            // A schedule can name its old chain in a backup before it notices that the cluster was replaced.
+            backup.chain.take_if(|chain| *chain_owners.entry(chain.clone()).or_insert(at) != at);
+            let history = &mut histories[at];
+            history.position = position;
+            history.lineage.extend(backup.lineage.iter().cloned());
+            let slot = history.bases.partition_point(|base| base.backup.index <= backup.index);
+            history.bases.insert(slot, Base { chain_end: chains.of(&backup).last().copied(), backup });
+        }
+        // Manifests record whole seconds, so finer times of increments cannot be compared with them.
+        let last_written = |history: &History| history.bases.iter().map(|base| base.end().time.timestamp()).max();
+        histories.sort_by_cached_key(|history| (last_written(history), history.position));
+        Self { catalog, chains, histories }
+    }
+
+    /// All usable backups, history by history.
+    pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Base> {
+        self.histories.iter().flat_map(|history| &history.bases)
+    }
+
+    /// The oldest backup of each chain. Every point from there to [`Base::end`] can be restored.
+    pub(crate) fn spans(&self) -> Vec<&Base> {
+        let mut seen = BTreeSet::new();
+        self.bases().filter(|base| seen.insert(&base.backup.chain) && base.end().index > base.backup.index).collect()
+    }
+}

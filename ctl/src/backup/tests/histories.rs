@@ -1,0 +1,200 @@
+//! Selection and retention, on manifests and increment names alone. Indexes equal revisions, and times are in hours.
+
+use conclave_server::restore::Until;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::at;
+use crate::backup::{catalog::Entry, manifest::sample, *};
+
+const HOUR: i64 = 3_600;
+
+#[derive(Default)]
+struct Location {
+    backups: Vec<Manifest>,
+    damaged: Vec<Name>,
+    increments: Vec<Increment>,
+    now: i64,
+}
+
+impl Location {
+    /// Each character of `lineage` is a fingerprint.
+    fn backup(&mut self, lineage: &str, revision: i64, chain: Option<u64>) -> &mut Manifest {
+        self.now += HOUR;
+        let mut backup = sample().1;
+        (backup.name, backup.created) = (Name::new(at(self.now), revision, 0).to_string(), at(self.now));
+        (backup.revision, backup.index) = (revision, revision as u64);
+        backup.lineage = lineage.chars().map(String::from).collect();
+        backup.chain = chain.map(|chain| format!("{chain:016x}"));
+        self.backups.push(backup);
+        self.backups.last_mut().unwrap()
+    }
+
+    fn increment(&mut self, chain: u64, revision: i64) {
+        self.now += HOUR;
+        let name =
+            format!("{chain:016x}-{revision:020}-{}-{revision}-{:016x}.increment", at(self.now).timestamp_millis(), 0);
+        self.increments.push(Increment::parse(&name).unwrap());
+    }
+
+    fn inventory(&self) -> Inventory {
+        let good = self.backups.iter().map(|backup| Entry { name: backup.parsed_name(), state: Ok(backup.clone()) });
+        let damaged = self.damaged.iter().map(|name| Entry { name: name.clone(), state: Err("truncated".to_owned()) });
+        let catalog = Catalog { backups: good.chain(damaged).collect(), unfinished: Vec::new() };
+        Inventory::new(catalog, Chains::new(self.increments.clone()))
+    }
+
+    /// Returns the revisions of the remaining backups.
+    fn prune(&mut self, last: usize, scope: Scope<'_>) -> Vec<i64> {
+        let plan = plan(&self.inventory(), Rules { last, days: 0 }, scope, at(self.now));
+        self.backups.retain(|backup| !plan.delete.contains(&backup.parsed_name()));
+        self.increments.retain(|increment| !plan.increments.contains(increment));
+        self.backups.iter().map(|backup| backup.revision).collect()
+    }
+
+    /// The revision of the selected backup, the revision that it reaches, and whether the restore needs no flag.
+    fn select(&self, until: Until) -> (i64, i64, bool) {
+        let inventory = self.inventory();
+        let selection = inventory.select(until).unwrap();
+        assert!(selection.confirm(true).is_ok());
+        (selection.base.backup.revision, selection.base.end().revision, selection.confirm(false).is_ok())
+    }
+}
+
+fn revision(number: i64) -> Until {
+    Until::Revision(conclave_server::types::Revision(number))
+}
+
+#[test]
+fn restore_uses_increments_past_a_manual_backup() {
+    let mut location = Location::default();
+    location.backup("a", 10, Some(1));
+    location.backup("a", 20, None);
+    location.increment(1, 30);
+    for until in [Until::End, revision(25), Until::Time(at(location.now - 1).timestamp_millis())] {
+        assert_eq!(location.select(until), (10, 30, true), "{until:?}");
+    }
+    assert_eq!(location.select(revision(20)), (20, 20, true));
+    assert!(location.inventory().select(revision(31)).err().unwrap().text().contains("ends at revision 30"));
+}
+
+#[test]
+fn prune_keeps_the_base_of_a_live_chain() {
+    let mut location = Location::default();
+    location.increment(1, 10);
+    location.backup("a", 10, Some(1));
+    location.backup("a", 10, None);
+    assert_eq!(location.prune(1, Scope::All), [10, 10], "an idle chain may continue");
+    location.backup("a", 20, None);
+    location.increment(1, 30);
+    assert_eq!(location.prune(1, Scope::All), [10, 20]);
+    location.now += 48 * HOUR;
+    location.backup("a", 40, None);
+    assert_eq!((location.prune(1, Scope::All), location.increments.len()), (vec![40], 0), "the chain has ended");
+}
+
+#[test]
+fn a_new_bootstrap_displaces_nothing() {
+    let mut location = Location::default();
+    // Members are replaced one by one, then all disks are lost, and the new cluster overtakes the old one.
+    for (lineage, revision) in [("abc", 10), ("bcd", 20), ("def", 30), ("xyz", 40), ("xyz", 50)] {
+        location.backup(lineage, revision, None);
+    }
+    assert_eq!(location.prune(1, Scope::All), [30, 50]);
+}
+
+#[test]
+fn a_rollback_stays_visible_after_pruning() {
+    // Manifests of the first release, and disks that were reverted to a volume snapshot.
+    for lineage in ["", "a"] {
+        let mut location = Location::default();
+        location.backup(lineage, 5, Some(1));
+        location.increment(1, 100);
+        location.backup(lineage, 10, None);
+        assert_eq!(location.select(Until::End), (10, 10, false));
+        assert_eq!(location.select(revision(10)), (10, 10, false), "both histories have this revision");
+        for revision in [200, 300] {
+            location.backup(lineage, revision, None);
+            assert_eq!(location.prune(1, Scope::All), [5, 10, revision]);
+        }
+    }
+}
+
+#[test]
+fn a_chain_is_never_applied_to_another_history() {
+    let mut location = Location::default();
+    location.backup("a", 5, Some(1));
+    location.increment(1, 100);
+    location.backup("b", 10, Some(1));
+    assert_eq!(location.select(Until::End), (10, 10, false));
+}
+
+#[test]
+fn a_backup_of_a_lagging_member_counts_as_older() {
+    let mut location = Location::default();
+    location.backup("a", 20, None);
+    location.backup("a", 10, None).serializable = true;
+    assert_eq!(location.select(Until::End), (20, 20, true));
+    assert_eq!(location.prune(1, Scope::All), [20]);
+}
+
+#[test]
+fn unusable_newer_data_needs_a_flag() {
+    let mut location = Location::default();
+    location.damaged.push(Name::new(at(0), 5, 0));
+    location.increment(7, 5);
+    location.backup("a", 10, None);
+    assert_eq!(location.select(Until::End), (10, 10, true), "older damage does not matter");
+    location.damaged.push(Name::new(at(location.now), 20, 0));
+    location.increment(8, 30);
+    let refused = location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err().to_string();
+    for part in ["at revision 20 (truncated)", "increments up to revision 30", "--allow-incomplete"] {
+        assert!(refused.contains(part), "{refused}");
+    }
+}
+
+#[test]
+fn prune_stays_within_its_scope() {
+    let mut location = Location::default();
+    location.increment(1, 1);
+    for revision in [10, 20, 30] {
+        location.increment(1, revision);
+        location.backup("a", revision, Some(1)).cluster = "other".to_owned();
+        location.backup("b", revision + 1, None);
+    }
+    let own = location.backups.last().unwrap().clone();
+    assert_eq!(location.prune(2, Scope::HistoryOf(&own.name)), [10, 20, 21, 30, 31]);
+    assert_eq!(location.prune(1, Scope::Cluster(&own.cluster)), [10, 20, 30, 31]);
+    assert_eq!(location.increments.len(), 4);
+}
+
+#[test]
+fn pruning_never_lowers_the_latest_point_of_any_history() {
+    for seed in 0..300 {
+        let (mut rng, mut location) = (ChaCha8Rng::seed_from_u64(seed), Location::default());
+        // For each bootstrap, the latest stored revision.
+        let mut expected = std::collections::BTreeMap::new();
+        let (mut bootstrap, mut head, mut chain) = (b'0', 1, None);
+        for _ in 0..40 {
+            let lineage = char::from(bootstrap).to_string();
+            match rng.random_range(0..10) {
+                0 => (bootstrap, head, chain) = (bootstrap + 1, 1, None),
+                1 => chain = None,
+                2..=3 => drop(location.prune(rng.random_range(1..3), Scope::All)),
+                kind => {
+                    head += rng.random_range(1..20);
+                    chain = chain.or_else(|| (kind == 4).then(|| rng.random()));
+                    chain.inspect(|chain| location.increment(*chain, head));
+                    if kind < 7 || chain.is_none() {
+                        location.backup(&lineage, head, chain.filter(|_| kind == 4));
+                    }
+                    expected.insert(lineage, head);
+                }
+            }
+            let histories = location.inventory().histories;
+            let latest =
+                histories.iter().map(|history| (history.newest().lineage.concat(), history.furthest().end().revision));
+            assert_eq!(latest.collect::<Vec<_>>(), Vec::from_iter(expected.clone()), "seed {seed}");
+        }
+    }
+}

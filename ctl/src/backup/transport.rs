@@ -1,0 +1,105 @@
+//! An HTTP layer below `object_store` that adapts its retries and listings to backups.
+//!
+//! - Every request of ours is safe to repeat, but the crate does not repeat a conditional PUT after a broken connection.
+//! - Its retry budget counts from the first attempt, so it never repeats a request that hung for longer than the budget.
+//! - It spends the whole budget on some permanent errors: status 501 and an untrusted certificate.
+//! - It fails a whole listing if one foreign key is not a valid `Path`.
+
+use std::{error::Error, io, pin::Pin};
+
+use conclave_server::mutants::{self, Mutant};
+use object_store::{
+    ClientOptions,
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    },
+};
+use reqwest::StatusCode;
+
+#[derive(Debug)]
+pub(super) struct Connector;
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(Transport(ReqwestConnector::default().connect(options)?)))
+    }
+}
+
+#[derive(Debug)]
+struct Transport(HttpClient);
+
+type Outcome = Result<HttpResponse, HttpError>;
+
+impl HttpService for Transport {
+    fn call<'s, 'f>(&'s self, request: HttpRequest) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'f>>
+    where
+        's: 'f,
+        Self: 'f,
+    {
+        Box::pin(async move {
+            let outcome = match self.send(request.clone()).await {
+                Err(error) if error.kind() == HttpErrorKind::Timeout => self.send(request).await,
+                outcome => outcome,
+            };
+            outcome.map_err(classify)
+        })
+    }
+}
+
+impl Transport {
+    async fn send(&self, request: HttpRequest) -> Outcome {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("delimiter="));
+        let (head, body) = self.0.execute(request).await?.into_parts();
+        let body = match head.status {
+            StatusCode::NOT_IMPLEMENTED => {
+                return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(head.status.to_string())));
+            }
+            // Read here, so that a stalled download is repeated like a stalled request.
+            StatusCode::PARTIAL_CONTENT => body.bytes().await?.into(),
+            StatusCode::OK if is_listing && !mutants::is(Mutant::ForeignKeyBreaksListing) => {
+                without_foreign_keys(&String::from_utf8_lossy(&body.bytes().await?)).into()
+            }
+            _ => body,
+        };
+        Ok(HttpResponse::from_parts(head, body))
+    }
+}
+
+/// The crate always retries the kind `Request`, and never `Unknown`.
+fn classify(error: HttpError) -> HttpError {
+    let is_untrusted = std::iter::successors(error.source(), |cause| (*cause).source())
+        .any(|cause| cause.to_string().contains("invalid peer certificate"));
+    match error.kind() {
+        _ if is_untrusted => HttpError::new(HttpErrorKind::Unknown, error),
+        HttpErrorKind::Timeout | HttpErrorKind::Interrupted => HttpError::new(HttpErrorKind::Request, error),
+        _ => error,
+    }
+}
+
+/// Removes subdirectories and unusable keys from one page of an S3, GCS or Azure listing.
+fn without_foreign_keys(page: &str) -> String {
+    let is_unusable = |entry: &str, field: &str| {
+        let key = entry.split_once(&format!("</{field}>")).map(|(start, _)| start);
+        let name = key.and_then(|key| key.rsplit(['/', '>']).next());
+        name.is_some_and(|name| matches!(name, "" | "." | "..") || name.contains(|c: char| c.is_control() || c == '&'))
+    };
+    let page = remove_elements(page, "CommonPrefixes", |_| true);
+    let page = remove_elements(&page, "BlobPrefix", |_| true);
+    let page = remove_elements(&page, "Contents", |entry| is_unusable(entry, "Key"));
+    remove_elements(&page, "Blob", |entry| is_unusable(entry, "Name"))
+}
+
+/// Works on text, because stores emit control characters that XML parsers reject. A `<` in a key is always escaped.
+fn remove_elements(mut xml: &str, tag: &str, remove: impl Fn(&str) -> bool) -> String {
+    let (open, close, mut kept) = (format!("<{tag}>"), format!("</{tag}>"), String::new());
+    while let Some((before, rest)) = xml.split_once(&open)
+        && let Some((content, after)) = rest.split_once(&close)
+    {
+        kept.push_str(before);
+        if !remove(content) {
+            kept.extend([&open, content, &close]);
+        }
+        xml = after;
+    }
+    kept + xml
+}

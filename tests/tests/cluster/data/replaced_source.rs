@@ -1,0 +1,104 @@
+//! Mirrors, watchers and caches whose cluster is replaced by another history with the same cluster ID.
+
+use anyhow::{Result, ensure};
+use conclave_client::{Cache, CacheOptions, Error, Keys};
+use conclave_tests::{
+    client::{Client, PATIENCE, in_time},
+    cluster::eventually,
+    etcdctl::Bare,
+    process::{Kind, Options, Server, conclavectl, free_ports},
+};
+
+use super::{everything, put};
+
+/// One address at which prepared data directories are served in turn.
+struct Source {
+    server: Option<Server>,
+    kind: Kind,
+    dir: tempfile::TempDir,
+    addresses: (std::net::SocketAddr, std::net::SocketAddr),
+}
+
+impl Source {
+    /// Prepares a directory for each history, and serves the first. A history puts one key per character.
+    async fn new(kind: Kind, histories: &[&str]) -> Result<Self> {
+        let mut source = Self { server: None, kind, dir: tempfile::tempdir()?, addresses: free_ports()? };
+        for history in histories.iter().rev() {
+            source.serve(history)?;
+            let client = Client::connect(&source.url()).await?;
+            for key in history.chars() {
+                put(&client, format!("k/{key}"), "", 0).await?;
+            }
+        }
+        Ok(source)
+    }
+
+    fn serve(&mut self, history: &str) -> Result<()> {
+        self.server = None;
+        let (data_dir, addresses) = (Some(self.dir.path().join(history)), Some(self.addresses));
+        self.server = Some(Server::start(self.kind, &Options { data_dir, addresses, ..Options::default() })?);
+        Ok(())
+    }
+
+    fn url(&self) -> String {
+        format!("http://{}", self.addresses.0)
+    }
+}
+
+async fn wait_for_keys(client: &Client, expected: &str) -> Result<()> {
+    eventually("copy", async || {
+        let kvs = everything(client, 0).await?.1;
+        let keys: Vec<u8> = kvs.iter().filter_map(|kv| kv.key.strip_prefix(b"k/")).flatten().copied().collect();
+        ensure!(keys == expected.as_bytes(), "{} instead of {expected}", keys.escape_ascii());
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_mirror_repairs_its_copy_or_stops() -> Result<()> {
+    let mut source = Source::new(Kind::Conclave, &["abx", "cdxy", "efxyz", "g"]).await?;
+    let destination = Server::start(Kind::Conclave, &Options::default())?;
+    let (copy, ctl) = (Client::connect(&destination.url()).await?, Bare::new(source.addresses.0).by(conclavectl()?));
+    let mirror = ctl.follow(&["mirror", &destination.url()])?;
+    mirror.until("following from revision 4")?;
+    put(&Client::connect(&source.url()).await?, "k/y", "", 0).await?;
+    wait_for_keys(&copy, "abxy").await?;
+    // The cluster ID, the revision and the last event all match.
+    source.serve("cdxy")?;
+    wait_for_keys(&copy, "cdxy").await?;
+    drop(mirror);
+    source.serve("efxyz")?;
+    let mirror = ctl.follow(&["mirror", &destination.url()])?;
+    wait_for_keys(&copy, "efxyz").await?;
+    source.serve("g")?;
+    ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
+    wait_for_keys(&copy, "efxyz").await
+}
+
+#[tokio::test]
+async fn watchers_and_caches_notice_another_history() -> Result<()> {
+    for kind in [Kind::Conclave, Kind::Etcd] {
+        let mut source = Source::new(kind, &["ab", "cdefg", "h"]).await?;
+        let client = conclave_client::Options::new([source.url()]).deadline(PATIENCE).connect().await?;
+        let mut watcher = client.watch(Keys::prefix("k/"), 3);
+        ensure!(in_time("an event", watcher.next()).await??.revision == 3);
+        let cache = Cache::fill(&client, Keys::prefix("k/"), CacheOptions::default()).await?;
+
+        source.serve("ab")?;
+        put(&Client::connect(&source.url()).await?, "k/z", "", 0).await?;
+        ensure!(in_time("an event after a plain restart", watcher.next()).await??.revision == 4);
+        in_time("the cache", cache.until(|listing| (listing.kvs.len() == 3).then_some(()))).await??;
+
+        for history in ["cdefg", "h"] {
+            source.serve(history)?;
+            let outcome = in_time("an error", watcher.next()).await?;
+            ensure!(matches!(outcome, Err(Error::Compacted)), "{kind:?}, {history}: {outcome:?}");
+            put(&Client::connect(&source.url()).await?, "k/z", "", 0).await?;
+            let expected = || history.bytes().chain([b'z']);
+            let matches = cache.until(|listing| listing.kvs.iter().map(|kv| kv.key[2]).eq(expected()).then_some(()));
+            in_time("the cache", matches).await??;
+        }
+    }
+    Ok(())
+}
