@@ -50,10 +50,13 @@ pub fn client_config(flags: &TlsFlags, trusting: &Trusting, shown: Option<&Pair>
         .map_err(|error| format!("TLS: {error}"))?
         .dangerous()
         .with_custom_certificate_verifier(servers);
-    Ok(match shown {
+    let mut config = match shown {
         Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.load(&provider)?))),
         None => builder.with_no_client_auth(),
-    })
+    };
+    // A resumed session would skip verification of the server's certificate.
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(config)
 }
 
 /// Whether a connection failed because the other end rejected this one's certificate.

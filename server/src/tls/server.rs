@@ -88,6 +88,9 @@ impl Server {
             };
             let shown = SingleCertAndKey::from(pair.load(&provider)?);
             let mut config = builder.with_cert_resolver(Arc::new(shown));
+            // A resumed session skips chain verification, so it would outlive an expired certificate.
+            config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
             let mut certificates = pair.certificate.described(false)?;
             if let Some(authorities) = &authorities {
