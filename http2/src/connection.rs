@@ -70,7 +70,12 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
             };
         }
         self.newest = id;
-        if matches!(self.parting, Parting::Behind(_)) || self.streams.count() >= self.limits.streams as usize {
+        if matches!(self.parting, Parting::Behind(_)) {
+            // The client may not have seen GOAWAY yet, so this is not counted as its error.
+            self.reset(id, Code::RefusedStream);
+            return Ok(());
+        }
+        if self.streams.count() >= self.limits.streams as usize {
             return self.refuse(id, Code::RefusedStream);
         }
         let (request, length) = match fields.request() {
@@ -104,7 +109,12 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         Ok(())
     }
 
-    /// The client takes a call back.
+    /// Starts a new period for the reset limits, which bound a rate and not a lifetime total.
+    pub(crate) fn forget_resets(&mut self) {
+        (self.pending_resets, self.error_resets) = (0, 0);
+    }
+
+    /// The client cancels a call.
     pub(crate) fn cancel(&mut self, id: u32) -> Result<()> {
         self.was_opened(id)?;
         self.pending_resets += usize::from(self.close(id).is_some_and(|stream| !stream.was_polled));
@@ -163,7 +173,6 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
 
     /// Polls the streams whose turn it is, as long as it `may`.
     pub(crate) fn run(&mut self, mut may: impl FnMut(&Output) -> bool) {
-        self.pending_resets = 0;
         while may(&self.out)
             && let Some(slot) = self.streams.next(self.out.room() > 0)
         {
@@ -175,7 +184,10 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
                     stream.reopen(&mut self.window, &mut self.out);
                     self.streams.block(slot);
                 }
-                Progress::Done if stream.inward.has_ended() => drop(self.close(id)),
+                Progress::Done if stream.inward.has_ended() => {
+                    self.pending_resets = 0;
+                    self.close(id);
+                }
                 // The rest of the request is not needed (RFC 9113, 8.1).
                 Progress::Done => self.reset(id, Code::NoError),
                 Progress::Failed => self.reset(id, Code::Internal),

@@ -58,9 +58,10 @@ pub struct Limits {
     /// Bytes that a client may send before they are read: to one call, and to all. From 65,535 to 2³¹ − 1.
     pub stream_window: u32,
     pub connection_window: u32,
-    /// Calls in a row that may be opened and reset before they were looked at (CVE-2023-44487).
+    /// Calls that a client may cancel before they start, within ten seconds and with no call completed in between (CVE-2023-44487).
+    /// Every call that times out while the server is paused counts, so this should be at least `streams`.
     pub pending_resets: usize,
-    /// Calls that may have to be reset for what the client did (CVE-2025-8671).
+    /// Calls that may be reset for protocol errors of the client within ten seconds (CVE-2025-8671).
     pub error_resets: usize,
     /// A client that is silent for so long is pinged.
     pub keepalive_interval: Option<Duration>,

@@ -37,6 +37,9 @@ const PONG_WAITS: Duration = Duration::from_millis(10);
 /// How long a client may take to hear the last word and close its end.
 const GOODBYE: Duration = Duration::from_secs(1);
 
+/// The period over which the reset limits count.
+const RESET_PERIOD: Duration = Duration::from_secs(10);
+
 thread_local! {
     /// What all connections of a thread read into.
     static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
@@ -63,7 +66,7 @@ where
 {
     let receiver = Receiver::new(Connection::new(limits, call));
     let (heard, silence, pong) = (Instant::now(), Timer(None), Timer(None));
-    let mut turns = Turns { socket, receiver, unflushed: false, heard, pinged: None, silence, pong };
+    let mut turns = Turns { socket, receiver, unflushed: false, heard, resets_since: heard, pinged: None, silence, pong };
     let ending = pin!(ending);
     let mut ending = Some(ending);
     let outcome = poll_fn(|cx| {
@@ -93,6 +96,7 @@ struct Turns<S, F, R: Answer> {
     /// Something was written that the socket may hold back (TLS does).
     unflushed: bool,
     heard: Instant,
+    resets_since: Instant,
     /// When the client was pinged, if it has said nothing since.
     pinged: Option<Instant>,
     silence: Timer,
@@ -139,6 +143,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Answer
                     return Poll::Ready(Ok(()));
                 }
                 self.heard = Instant::now();
+                if self.heard >= self.resets_since + RESET_PERIOD {
+                    self.resets_since = self.heard;
+                    self.receiver.connection.forget_resets();
+                }
                 if self.pinged.take().is_some() {
                     self.silence = Timer(None);
                 }

@@ -306,7 +306,7 @@ flags! {
         "request-header-timeout" Duration, "10s", Works,
             "Timeout for the first bytes of a connection, and for the headers of a request.";
         "max-header-bytes" Number, "16384", Works, "Maximum size of a request's headers.";
-        "max-pending-resets" Number, "20", Works,
+        "max-pending-resets" Number, "65536", Works,
             "Calls of a connection that its client may take back before they were looked at; then it is sent away.";
         "max-error-resets" Number, "1024", Works,
             "Calls of a connection that may fail for frames that its client should not have sent; then it is sent away.";

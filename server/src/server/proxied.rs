@@ -35,7 +35,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// As a member's own listeners have it if nothing else is said.
 const HEADERS: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
-const PENDING_RESETS: usize = 20;
+const PENDING_RESETS: usize = 65_536;
 const ERROR_RESETS: usize = 1_024;
 /// A client's calls of one connection cost memory here as they do at a member.
 const MOST_STREAMS: u32 = 65_536;
