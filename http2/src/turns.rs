@@ -66,7 +66,8 @@ where
 {
     let receiver = Receiver::new(Connection::new(limits, call));
     let (heard, silence, pong) = (Instant::now(), Timer(None), Timer(None));
-    let mut turns = Turns { socket, receiver, unflushed: false, heard, resets_since: heard, pinged: None, silence, pong };
+    let mut turns =
+        Turns { socket, receiver, unflushed: false, heard, resets_since: heard, pinged: None, silence, pong };
     let ending = pin!(ending);
     let mut ending = Some(ending);
     let outcome = poll_fn(|cx| {

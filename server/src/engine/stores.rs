@@ -39,7 +39,7 @@ impl Stores {
     pub(super) fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
         on(path, fs::create_dir_all(path))?;
         let Found { number, left } = Found::look(path)?;
-        let cache = Cache::new_lru_cache(options.block_bytes());
+        let cache = tuning::cache(options);
         let store = Rocks::open(&place(path, number), options, &cache)?;
         // Not before its lock is ours: they could be those of a process that runs.
         for left in left {
@@ -50,7 +50,7 @@ impl Stores {
 
     /// Opens what is there for reading alone. The notes that RocksDB makes of every opening go to the folder `notes`.
     pub(super) fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
-        let cache = Cache::new_lru_cache(options.block_bytes());
+        let cache = tuning::cache(options);
         let store = Rocks::open_to_look(&current_place(path)?, options, &cache, notes)?;
         Ok(Self::of(path, options, cache, store))
     }

@@ -10,7 +10,8 @@ use std::{
 };
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DataBlockIndexType, LogLevel, Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DataBlockIndexType, LogLevel, LruCacheOptions,
+    Options, WriteBufferManager,
     compaction_filter::{CompactionFilter, Decision},
     compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory},
 };
@@ -34,6 +35,21 @@ const MEMTABLE_BLOCK: usize = 64 << 10;
 /// Files are written back each time they have grown by so much: a sync of the raft log that clients wait for stands behind one such
 /// piece on the disk, not behind a file.
 pub(super) const WRITTEN_BACK_BYTES: u64 = 256 << 10;
+
+/// Indexes and filters are split into partitions of this size. A whole filter grows with the keys of its table, and a block that
+/// is larger than a shard of the cache is read from the file again for every lookup.
+const PARTITION_BYTES: usize = 16 << 10;
+
+/// The smallest shard of the cache. It holds a block with a large value, or the unpartitioned filter of an older table.
+const MIN_SHARD_BYTES: usize = 12 << 20;
+
+/// Creates the block cache, with at most 64 shards.
+pub(super) fn cache(options: &EngineOptions) -> Cache {
+    let mut cache = LruCacheOptions::default();
+    cache.set_capacity(options.block_bytes());
+    cache.set_num_shard_bits((options.block_bytes() / MIN_SHARD_BYTES).clamp(1, 64).ilog2().cast_signed());
+    Cache::new_lru_cache_opts(&cache)
+}
 
 pub(super) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     let mut store = Options::default();
@@ -131,6 +147,10 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_metadata_block_size(PARTITION_BYTES);
+    table.set_pin_top_level_index_and_filter(true);
     table.set_block_size(match family {
         Family::Cur => 16 << 10,
         Family::Log => 32 << 10,

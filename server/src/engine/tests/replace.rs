@@ -113,3 +113,25 @@ fn rocksdb_opens_what_a_death_leaves() {
     assert!(same(&engine.view(), &after));
     assert_eq!(engine.persisted(MetaKey::Applied), None);
 }
+
+/// The table's bloom filter, 250 KB in all, is larger than the whole cache.
+#[test]
+fn a_get_reads_only_a_part_of_a_large_filter() {
+    let bytes_read = || -> u64 {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), &EngineOptions { block_cache_bytes: 200_000, ..small() }).unwrap();
+    let mut replacement = engine.replacement();
+    for number in 0..200_000_u32 {
+        replacement.add(&Key::Cur(&number.to_be_bytes()), Bytes::from_static(b"v"));
+    }
+    engine.replace(replacement);
+    let (view, before) = (engine.view(), bytes_read());
+    for number in 0..100_u32 {
+        assert!(view.get(&Key::Cur(&(number * 1_999).to_be_bytes())).is_some());
+    }
+    let per_get = (bytes_read() - before) / 100;
+    assert!(per_get < 60_000, "a get read {per_get} bytes");
+}
