@@ -17,6 +17,7 @@ pub mod http;
 pub mod inspect;
 pub mod lease;
 pub mod members;
+pub mod memory;
 pub mod metrics;
 pub mod mutants;
 pub mod mvcc;

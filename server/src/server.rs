@@ -210,6 +210,7 @@ struct Server {
     ends: Ends,
     peers: Peers,
     node: Node,
+    memory: crate::memory::Budget,
     signals: Signals,
     leader_lost: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
@@ -230,7 +231,8 @@ impl Server {
         let Some(config) = front.block_on(conversion::run(config, &bound.peer, &mut ends))? else { return Ok(None) };
         forced::new_cluster(&config)?;
         let Some(mut config) = front.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
-        let opening = Node::open(node_config(&config))?;
+        let memory = services::memory_budget(&config);
+        let opening = Node::open(node_config(&config, &memory))?;
         let secured = match secured {
             Some(secured) => secured,
             None => {
@@ -268,6 +270,7 @@ impl Server {
             ends,
             peers,
             node,
+            memory,
             signals,
             leader_lost,
             stopping,
@@ -276,7 +279,13 @@ impl Server {
 
     /// Serves until a signal asks for the end.
     fn run(self) -> Result<(), Failure> {
-        let services = Services::new(&self.config, api_threads(&self.config), self.signals.clone(), self.certificates)?;
+        let services = Services::new(
+            &self.config,
+            self.memory,
+            api_threads(&self.config),
+            self.signals.clone(),
+            self.certificates,
+        )?;
         let settings = settings(&self.config);
         let stopping = self.signals.stopping.clone();
         let mut joins = Vec::new();

@@ -70,6 +70,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("version", &["engine"]),
     ("engine", &[]),
     ("config", &[]),
+    ("memory", &[]),
     ("metrics", &[]),
     ("tls", &["config"]),
     ("error", &[]),
@@ -100,7 +101,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("places", &[]),
     ("removal", &[]),
 ];
-const LEAVES: &[&str] = &["types", "error", "failure", "handover", "mutants", "removal"];
+const LEAVES: &[&str] = &["types", "error", "failure", "handover", "memory", "mutants", "removal"];
 const SHELL: &[&str] = &["server", "api", "gateway", "http", "peer", "node", "discovery", "proxy", "traces"];
 const SHELL_LEAVES: &[&str] = &["config", "metrics", "tls"];
 

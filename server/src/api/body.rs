@@ -13,10 +13,12 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 
 use super::{
-    frame::Framed,
+    frame::{Framed, SLICE_BYTES},
     metadata::Tally,
     status::{Status, ok_trailers},
 };
+
+use crate::memory::{Backlog, Budget, Pool, UNCHARGED_BYTES};
 
 /// The body of any reply of this server.
 pub struct Body(Inner);
@@ -51,22 +53,44 @@ struct Streamed {
 /// It holds one chunk: the body is polled, and with it the handler, only when HTTP/2 flow control lets more out, so a
 /// client that does not read stops its handler instead of filling memory.
 #[derive(Clone)]
-pub(super) struct Outgoing(Rc<RefCell<Option<Bytes>>>);
+pub(super) struct Outgoing {
+    slot: Rc<RefCell<Option<Bytes>>>,
+    memory: Budget,
+    pub(super) backlog: Backlog,
+}
 
 impl Outgoing {
-    /// Waits until the chunk before this one was taken.
-    pub(super) async fn send(&self, chunk: Bytes) {
-        let mut chunk = Some(chunk);
-        std::future::poll_fn(|_| {
-            let mut slot = self.0.borrow_mut();
-            if slot.is_some() {
-                // The body takes the chunk and polls the handler again: nobody else needs to be woken.
-                return Poll::Pending;
-            }
-            *slot = chunk.take();
-            Poll::Ready(())
-        })
-        .await;
+    pub(super) fn new(memory: &Budget, backlog: &Backlog) -> Self {
+        Self { slot: Rc::default(), memory: memory.clone(), backlog: backlog.clone() }
+    }
+
+    /// Sends a message of bounded size, and charges it even if it does not fit the budget.
+    pub(super) async fn send(&self, message: Bytes) {
+        let charge = (message.len() > UNCHARGED_BYTES).then(|| self.memory.force(Pool::Replies, message.len()));
+        self.send_framed(Framed::from(message).with(charge).pending_in(&self.backlog)).await;
+    }
+
+    /// Sends pieces that carry their own charge.
+    pub(super) async fn send_framed(&self, mut pieces: Framed) {
+        while let Some(piece) = pieces.next_piece() {
+            self.flush().await;
+            self.slot.replace(Some(piece).filter(|piece| !piece.is_empty()));
+        }
+    }
+
+    /// Sends bytes for which the caller holds the charge.
+    pub(super) async fn send_charged(&self, mut bytes: Bytes) {
+        while !bytes.is_empty() {
+            self.flush().await;
+            let slice = bytes.split_to(bytes.len().min(SLICE_BYTES));
+            self.backlog.record_transfer(slice.len());
+            self.slot.replace(Some(slice));
+        }
+    }
+
+    /// Waits until the transport asks for more. The body then polls the handler, so no waker is needed.
+    pub(super) async fn flush(&self) {
+        std::future::poll_fn(|_| if self.slot.borrow().is_some() { Poll::Pending } else { Poll::Ready(()) }).await;
     }
 }
 
@@ -89,11 +113,10 @@ impl Body {
     }
 
     /// Runs `handler`, which sends through what it is given, as long as the body is polled.
-    pub(super) fn streamed<F>(tally: Tally, handler: impl FnOnce(Outgoing) -> F) -> Self
+    pub(super) fn streamed<F>(tally: Tally, out: Outgoing, handler: impl FnOnce(Outgoing) -> F) -> Self
     where
         F: Future<Output = Result<(), Status>> + 'static,
     {
-        let out = Outgoing(Rc::default());
         let handler: Handler = Box::pin(handler(out.clone()));
         Self(Inner::Streamed(Box::new(Streamed { handler: Some(handler), out, ended: None, tally })))
     }
@@ -108,14 +131,14 @@ impl From<Bytes> for Body {
 impl Streamed {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         // A chunk may be left over from the poll before this one: it goes first.
-        if self.out.0.borrow().is_none()
+        if self.out.slot.borrow().is_none()
             && let Some(handler) = &mut self.handler
             && let Poll::Ready(outcome) = handler.as_mut().poll(cx)
         {
             self.handler = None;
             self.ended = Some(outcome);
         }
-        if let Some(chunk) = self.out.0.borrow_mut().take() {
+        if let Some(chunk) = self.out.slot.borrow_mut().take() {
             self.tally.sent(chunk.len());
             return Poll::Ready(Some(Frame::data(chunk)));
         }

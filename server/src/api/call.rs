@@ -12,11 +12,15 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::CONTEN
 use super::{
     Api, Appetite, Body, Method, Shape, admin, alarm,
     audit::{Origin, Record},
-    auth, cluster, downgrade, election, frame,
+    auth,
+    body::Outgoing,
+    cluster, downgrade, election, frame,
     frame::{Framed, Messages},
     health, kv, lease, lock, locks, maintenance,
     metadata::{self, Metadata, Tally},
-    method, quotas, range, range_stream, session, snapshot,
+    method, quotas, range,
+    range::LargeRange,
+    range_stream, session, snapshot,
     status::Status,
     watch,
 };
@@ -68,6 +72,19 @@ pub fn stream(body: Body) -> Response<Body> {
     reply_with(body)
 }
 
+/// The response to a unary call.
+pub(super) enum Reply {
+    Whole(Framed),
+    /// One message that is read from the store while it is sent.
+    Large(Box<LargeRange>),
+}
+
+impl From<Bytes> for Reply {
+    fn from(message: Bytes) -> Self {
+        Self::Whole(message.into())
+    }
+}
+
 impl Api {
     /// Answers a request on the gRPC side of the port, whatever it holds. `appetite`: that of its connection.
     pub async fn call<B>(self: Rc<Self>, request: Request<B>, appetite: Option<Appetite>) -> Response<Body>
@@ -85,6 +102,7 @@ impl Api {
             .as_ref()
             .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(&parts)));
         let mut tally = Tally::start(&self.calls, method, record.clone(), span);
+        let connection = appetite.clone().unwrap_or_default();
         let metadata = match self.welcome(method, &parts, record) {
             Ok(metadata) => Metadata { appetite, ..metadata },
             Err(status) => {
@@ -95,12 +113,22 @@ impl Api {
                 return refuse(StatusCode::OK, &status);
             }
         };
-        let encoding = parts.headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let encoding = frame::encoding(&parts.headers);
         let streaming = method.shape() != Shape::Unary;
-        let messages = Messages::new(body, self.max_message_bytes(), encoding, streaming).within(&self.rooms.requests);
+        let messages =
+            Messages::new(body, self.max_message_bytes(), encoding, streaming).charged_to(&self, &connection);
+        let out = || Outgoing::new(&self.memory, connection.backlog());
         if !streaming {
             let work = pin!(self.unary(method, messages, metadata));
-            return match within(deadline, work).await {
+            let reply = match within(deadline, work).await {
+                Ok(Reply::Whole(reply)) => self.charge_reply(method, reply, connection.backlog()),
+                Ok(Reply::Large(range)) => {
+                    let api = Rc::clone(&self);
+                    return reply_with(Body::streamed(tally, out(), |out| async move { range.send(&api, &out).await }));
+                }
+                Err(status) => Err(status),
+            };
+            return match reply {
                 Ok(reply) => {
                     tally.sent(reply.len());
                     tally.end(Ok(()));
@@ -112,7 +140,7 @@ impl Api {
                 }
             };
         }
-        let response = reply_with(Rc::clone(&self).stream(method, messages, metadata, deadline, tally));
+        let response = reply_with(Rc::clone(&self).stream(method, messages, metadata, deadline, tally, out()));
         if method == Method::AdminArchive { super::lineage::attach(&self, response).await } else { response }
     }
 
@@ -125,7 +153,7 @@ impl Api {
             record.shown(&metadata);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")
-            && !matches!(encoding.as_bytes(), b"" | b"identity")
+            && !matches!(encoding.as_bytes(), b"" | b"identity" | b"gzip")
         {
             return Err(frame::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
         }
@@ -153,7 +181,7 @@ impl Api {
         method: Method,
         mut messages: Messages<B>,
         mut metadata: Metadata,
-    ) -> Result<Framed, Status>
+    ) -> Result<Reply, Status>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
@@ -165,11 +193,12 @@ impl Api {
         self.enter(method, &mut metadata).await?;
         match method {
             Method::Range => range::range(self, message, metadata).await,
-            Method::Put => kv::put(self, message, metadata).await.map(Framed::from),
-            Method::DeleteRange => kv::delete_range(self, message, metadata).await.map(Framed::from),
-            Method::Txn => kv::txn(self, message, metadata).await,
+            Method::Put => kv::put(self, message, metadata).await.map(Reply::from),
+            Method::DeleteRange => kv::delete_range(self, message, metadata).await.map(Reply::from),
+            Method::Txn => kv::txn(self, message, metadata).await.map(Reply::Whole),
+            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(self, message, metadata)).await.map(Reply::Whole),
             // Boxed, so that the calls that come all the time are not as large as the largest of the others.
-            rare => Box::pin(self.rare(rare, message, metadata)).await.map(Framed::from),
+            rare => Box::pin(self.rare(rare, message, metadata)).await.map(Reply::from),
         }
     }
 
@@ -178,7 +207,6 @@ impl Api {
             Method::Compact => kv::compact(self, message, metadata).await,
             Method::LeaseGrant => lease::grant(self, message, metadata).await,
             Method::LeaseRevoke => lease::revoke(self, message, metadata).await,
-            Method::LeaseTimeToLive => lease::time_to_live(self, message, metadata).await,
             Method::LeaseLeases => lease::leases(self, message, metadata).await,
             Method::Status => maintenance::status(self, message),
             Method::Alarm => alarm::alarm(self, message, metadata).await,
@@ -224,11 +252,12 @@ impl Api {
         mut metadata: Metadata,
         deadline: Option<Duration>,
         tally: Tally,
+        out: Outgoing,
     ) -> Body
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        Body::streamed(tally, |out| async move {
+        Body::streamed(tally, out, |out| async move {
             let stopping = stopping(self.signals.clone(), metadata.require_leader);
             let work = pin!(async {
                 self.enter(method, &mut metadata).await?;

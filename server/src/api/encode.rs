@@ -1,5 +1,7 @@
 //! A RangeResponse written as it is read: each value is copied once, from the store's block into the reply.
 
+use std::ops::ControlFlow;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::etcdserverpb as pb;
 use prost::{
@@ -12,12 +14,9 @@ use super::{
     status::Status,
 };
 use crate::{
-    error::Code,
-    mvcc::{Summary, VersionRef},
+    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::{Sink, Summary, VersionRef},
 };
-
-/// The largest message that clients take (etcd's `maxSendBytes`, the largest signed 32-bit number).
-const MAX_SEND: usize = i32::MAX as usize;
 
 /// Bytes of a piece, more or less: small enough that it is never moved far to grow and that the allocator has one at hand,
 /// large enough to fill several DATA frames.
@@ -45,24 +44,76 @@ const KV_LEASE: u8 = 6 << 3;
 
 /// A RangeResponse that grows, piece by piece: what was written is never moved. Fields of value zero are left out, as
 /// proto3 wants.
-pub(super) struct RangeReply {
+///
+/// It is charged to the budget as it grows, and stops the read when it cannot grow.
+pub(super) struct RangeReply<'m> {
     /// The message's beginning, once the piece that is written is another.
     first: Option<BytesMut>,
     /// The pieces between the two.
     full: Vec<Bytes>,
     full_bytes: usize,
+    full_capacity: usize,
     buffer: BytesMut,
-    /// Bytes that were not written because the message is too large for any client; it ends in an error.
-    dropped: usize,
     keys: usize,
+    /// No key-value but the first may take the message beyond this length.
+    max_bytes: usize,
+    memory: &'m Budget,
+    charge: Option<Charge>,
+    /// The part of the charge that a sort holds.
+    sort_bytes: usize,
+    exhausted: Option<Exhausted>,
 }
 
-impl RangeReply {
-    /// `expected` bytes of keys and values are likely to come.
-    pub(super) fn new(expected: usize) -> Self {
-        let mut buffer = BytesMut::with_capacity(RESERVE + NUMBERS + expected);
+impl Sink for RangeReply<'_> {
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+        let length = key_value_len(version);
+        let whole = delimited_len(length);
+        if self.keys > 0 && self.len() + whole > self.max_bytes {
+            return ControlFlow::Break(());
+        }
+        self.grow(whole)?;
+        self.keys += 1;
+        self.buffer.put_u8(RESPONSE_KVS);
+        encode_varint(length as u64, &mut self.buffer);
+        put_bytes(&mut self.buffer, KV_KEY, version.key);
+        put_number(&mut self.buffer, KV_CREATE, version.create.0);
+        put_number(&mut self.buffer, KV_MOD, version.modified.0);
+        put_number(&mut self.buffer, KV_VERSION, version.version);
+        put_bytes(&mut self.buffer, KV_VALUE, version.value);
+        put_number(&mut self.buffer, KV_LEASE, version.lease.0);
+        ControlFlow::Continue(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
+        self.sort_bytes = self.sort_bytes.max(bytes - bytes % UNCHARGED_BYTES);
+        self.charge_for(self.buffer.capacity())
+    }
+}
+
+impl<'m> RangeReply<'m> {
+    pub(super) fn new(memory: &'m Budget, max_bytes: usize) -> Self {
+        /// A typical key and value (Kubernetes: about 1 KiB).
+        const LIKELY: usize = 1024;
+        let mut buffer = BytesMut::with_capacity(RESERVE + NUMBERS + LIKELY);
         buffer.put_bytes(0, RESERVE);
-        Self { first: None, full: Vec::new(), full_bytes: 0, buffer, dropped: 0, keys: 0 }
+        Self {
+            first: None,
+            full: Vec::new(),
+            full_bytes: 0,
+            full_capacity: 0,
+            buffer,
+            keys: 0,
+            max_bytes,
+            memory,
+            charge: None,
+            sort_bytes: 0,
+            exhausted: None,
+        }
+    }
+
+    /// The reason why it stopped the read.
+    pub(super) fn exhausted(&self) -> Exhausted {
+        self.exhausted.unwrap_or_else(|| self.memory.too_large(Pool::Replies))
     }
 
     pub(super) fn header(&mut self, header: &pb::ResponseHeader) {
@@ -71,45 +122,37 @@ impl RangeReply {
         header.encode_raw(&mut self.buffer);
     }
 
-    pub(super) fn push(&mut self, version: VersionRef<'_>) {
-        let (value, lease) = (version.value, version.lease.0);
-        let length = bytes_len(version.key)
-            + number_len(version.create.0)
-            + number_len(version.modified.0)
-            + number_len(version.version)
-            + bytes_len(value)
-            + number_len(lease);
-        let whole = 1 + encoded_len_varint(length as u64) + length;
-        if self.dropped > 0 || self.len() + whole > MAX_SEND {
-            self.dropped += whole;
-            return;
+    /// Makes space for `bytes` in a row, in this piece or a new one.
+    fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
+        let (needed, capacity) = (self.buffer.len() + bytes + NUMBERS / 2, self.buffer.capacity());
+        if needed <= capacity {
+            return ControlFlow::Continue(());
         }
-        self.keys += 1;
-        self.make_room(whole);
-        self.buffer.put_u8(RESPONSE_KVS);
-        encode_varint(length as u64, &mut self.buffer);
-        put_bytes(&mut self.buffer, KV_KEY, version.key);
-        put_number(&mut self.buffer, KV_CREATE, version.create.0);
-        put_number(&mut self.buffer, KV_MOD, version.modified.0);
-        put_number(&mut self.buffer, KV_VERSION, version.version);
-        put_bytes(&mut self.buffer, KV_VALUE, value);
-        put_number(&mut self.buffer, KV_LEASE, lease);
-    }
-
-    /// For so many bytes in a row, in this piece or a new one.
-    fn make_room(&mut self, bytes: usize) {
-        if self.buffer.len() + bytes <= PIECE {
-            // Short replies are most: they begin small.
-            self.buffer.reserve(bytes);
-            return;
+        if needed <= PIECE || self.keys == 0 {
+            // Most replies are short, so the first piece begins small and doubles.
+            self.charge_for(needed.max(2 * capacity))?;
+            self.buffer.reserve(needed - self.buffer.len());
+            return ControlFlow::Continue(());
         }
-        let next = BytesMut::with_capacity(bytes.max(PIECE) + NUMBERS);
-        let full = std::mem::replace(&mut self.buffer, next);
+        let next = bytes.max(PIECE) + NUMBERS;
+        self.charge_for(capacity + next)?;
+        let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(next));
         self.full_bytes += full.len();
+        self.full_capacity += capacity;
         match self.first {
             None => self.first = Some(full),
             Some(_) => self.full.push(full.freeze()),
         }
+        ControlFlow::Continue(())
+    }
+
+    /// Charges the full pieces, the sort and `open_bytes`.
+    fn charge_for(&mut self, open_bytes: usize) -> ControlFlow<()> {
+        let bytes = self.full_capacity + self.sort_bytes + open_bytes;
+        if bytes > UNCHARGED_BYTES {
+            self.exhausted = self.charge.get_or_insert_with(|| self.memory.empty(Pool::Replies)).grow_to(bytes).err();
+        }
+        if self.exhausted.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     pub(super) fn summary(&mut self, summary: Summary) {
@@ -151,34 +194,52 @@ impl RangeReply {
         self.first.as_mut().unwrap_or(&mut self.buffer)
     }
 
+    /// The fields alone, as a part of a longer message.
+    pub(super) fn finish_part(mut self) -> Framed {
+        self.first().advance(RESERVE);
+        self.freeze()
+    }
+
     fn freeze(mut self) -> Framed {
-        match self.first {
+        if let Some(charge) = &mut self.charge {
+            charge.set(self.full_capacity + self.buffer.capacity());
+        }
+        let pieces = match self.first {
             None => Framed::from(self.buffer.freeze()),
             Some(first) => {
                 self.full.push(self.buffer.freeze());
                 Framed::new(first.freeze(), self.full)
             }
-        }
+        };
+        pieces.with(self.charge)
     }
 
     fn check_size(&self) -> Result<usize, Status> {
-        let length = self.len();
-        if self.dropped > 0 || length > MAX_SEND {
-            let text =
-                format!("grpc: trying to send message larger than max ({} vs. {MAX_SEND})", length + self.dropped);
-            return Err(Status::with(Code::ResourceExhausted, text));
-        }
-        Ok(length)
+        frame::check_length(self.len()).map(|()| self.len())
     }
 }
 
+/// The number of bytes that a version adds to a RangeResponse.
+pub(super) fn field_len(version: VersionRef<'_>) -> usize {
+    delimited_len(key_value_len(version))
+}
+
+fn key_value_len(version: VersionRef<'_>) -> usize {
+    let numbers = [version.create.0, version.modified.0, version.version, version.lease.0];
+    bytes_len(version.key) + bytes_len(version.value) + numbers.into_iter().map(number_len).sum::<usize>()
+}
+
+fn delimited_len(length: usize) -> usize {
+    1 + encoded_len_varint(length as u64) + length
+}
+
 fn write_prefix(buffer: &mut BytesMut, length: usize) {
-    let length = u32::try_from(length).expect("check_size keeps messages below MAX_SEND");
+    let length = u32::try_from(length).expect("check_size keeps messages below 2 GiB");
     buffer[1..frame::PREFIX].copy_from_slice(&length.to_be_bytes());
 }
 
 fn bytes_len(bytes: &[u8]) -> usize {
-    if bytes.is_empty() { 0 } else { 1 + encoded_len_varint(bytes.len() as u64) + bytes.len() }
+    if bytes.is_empty() { 0 } else { delimited_len(bytes.len()) }
 }
 
 #[expect(clippy::cast_sign_loss, reason = "proto3 writes a negative int64 as its two's complement in 64 bits")]

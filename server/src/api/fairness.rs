@@ -5,13 +5,19 @@
 
 use std::{cell::Cell, rc::Rc};
 
-use crate::{error::Error, node::Load};
+use crate::{error::Error, memory::Backlog, node::Load};
 
 const TIMES_FREE: usize = 4;
 
-/// The writes that one connection has under way. Clones are the same.
+/// One connection's in-flight writes and backlog. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Appetite(Rc<Cell<Load>>);
+pub struct Appetite(Rc<Usage>);
+
+#[derive(Debug, Default)]
+struct Usage {
+    writes: Cell<Load>,
+    backlog: Backlog,
+}
 
 /// One of them, until it is dropped.
 pub(super) struct Portion {
@@ -20,20 +26,30 @@ pub(super) struct Portion {
 }
 
 impl Appetite {
+    #[must_use]
+    pub fn new(backlog: Backlog) -> Self {
+        Self(Rc::new(Usage { writes: Cell::default(), backlog }))
+    }
+
+    #[must_use]
+    pub fn backlog(&self) -> &Backlog {
+        &self.0.backlog
+    }
+
     /// `RequestTooManyRequests` for who has its share.
     pub(super) fn take(&self, bytes: usize, free: Load) -> Result<Portion, Error> {
-        let held = self.0.get();
+        let held = self.0.writes.get();
         if held.writes / TIMES_FREE >= free.writes || held.bytes / TIMES_FREE >= free.bytes {
             return Err(Error::RequestTooManyRequests);
         }
-        self.0.set(Load { writes: held.writes + 1, bytes: held.bytes + bytes });
+        self.0.writes.set(Load { writes: held.writes + 1, bytes: held.bytes + bytes });
         Ok(Portion { of: self.clone(), bytes })
     }
 }
 
 impl Drop for Portion {
     fn drop(&mut self) {
-        self.of.0.update(|held| Load { writes: held.writes - 1, bytes: held.bytes - self.bytes });
+        self.of.0.writes.update(|held| Load { writes: held.writes - 1, bytes: held.bytes - self.bytes });
     }
 }
 
@@ -49,10 +65,10 @@ mod tests {
             for one in all.iter().cycle().take(1_000) {
                 held.extend(one.take(bytes, free(held.len())));
             }
-            assert!(all.iter().all(|one| one.0.get().writes == each), "{all:?}");
+            assert!(all.iter().all(|one| one.0.writes.get().writes == each), "{all:?}");
             assert!(Appetite::default().take(bytes, free(held.len())).is_ok());
             held.clear();
-            assert_eq!(all[0].0.get(), Load::default());
+            assert_eq!(all[0].0.writes.get(), Load::default());
         }
     }
 }

@@ -1,8 +1,9 @@
 //! gRPC's length-prefixed messages: out of a request body, and into a reply.
 
 use std::{
+    io::Read,
     pin::Pin,
-    sync::Arc,
+    rc::Rc,
     task::{Context, Poll, ready},
 };
 
@@ -10,11 +11,17 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body::Body;
 use prost::Message;
 
-use super::{
-    room::{Held, Room},
-    status::Status,
+use super::{Api, Appetite, RequestCharge, status::Status};
+use crate::{
+    error::Code,
+    memory::{self, Backlog, Charge, Pending, UNCHARGED_BYTES},
 };
-use crate::error::Code;
+
+/// The largest message that clients accept (etcd's `maxSendBytes`).
+const MAX_SEND_BYTES: usize = i32::MAX as usize;
+
+/// The most that the transport gets at once, so that a slow client's progress is visible.
+pub(super) const SLICE_BYTES: usize = 128 << 10;
 
 /// A compression flag and the length in four bytes, big-endian (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub(super) const PREFIX: usize = 5;
@@ -33,21 +40,21 @@ pub struct Messages<B> {
     encoding: Option<String>,
     ended: bool,
     streaming: bool,
-    /// For messages of which only a part has come, and what this one takes of it.
-    room: Option<Arc<Room>>,
-    held: Option<Held>,
+    /// The budget and the connection that messages are charged to.
+    payer: Option<(Rc<Api>, Appetite)>,
+    held: Option<RequestCharge>,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
     /// `max` is the size of the largest message taken; `encoding` what the client said in `grpc-encoding`.
     pub fn new(body: B, max: usize, encoding: Option<String>, streaming: bool) -> Self {
         let (chunk, gathered) = (Bytes::new(), BytesMut::new());
-        Self { body, chunk, gathered, max, encoding, ended: false, streaming, room: None, held: None }
+        Self { body, chunk, gathered, max, encoding, ended: false, streaming, payer: None, held: None }
     }
 
-    /// Messages of which only a part has come share this room with others.
-    pub(super) fn within(self, room: &Arc<Room>) -> Self {
-        Self { room: Some(Arc::clone(room)), ..self }
+    /// Charges each message to the memory budget, from its first byte until it is dropped.
+    pub(super) fn charged_to(self, api: &Rc<Api>, connection: &Appetite) -> Self {
+        Self { payer: Some((Rc::clone(api), connection.clone())), ..self }
     }
 
     /// The next message; nothing when the client closed its side.
@@ -57,8 +64,11 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if let Some(message) = self.take()? {
-                self.held = None;
-                return Poll::Ready(Ok(Some(message)));
+                self.hold(message.len())?;
+                return Poll::Ready(Ok(Some(match self.held.take() {
+                    Some(held) => memory::attach(message, held.complete()),
+                    None => message,
+                })));
             }
             if self.ended {
                 return Poll::Ready(if self.chunk.is_empty() && self.gathered.is_empty() {
@@ -67,7 +77,7 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
                     Err(self.cut_short())
                 });
             }
-            self.make_room()?;
+            self.charge_partial()?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => self.ended = true,
                 Some(Ok(frame)) => {
@@ -101,30 +111,21 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
         self.chunk = Bytes::new();
         self.gathered = BytesMut::new();
         if !self.body.is_end_stream() {
-            self.hold(message.len())?;
+            let _pending = self.payer.as_ref().map(|(_, connection)| connection.backlog().add(message.len()));
+            pass_over(&mut self.body).await;
         }
-        pass_over(&mut self.body).await;
-        self.held = None;
         Ok(message)
     }
 
-    /// A message of which a part has come takes its room as a whole: nobody says when the rest will come.
-    fn make_room(&mut self) -> Result<(), Status> {
+    /// Charges a partly received message in full, because its buffer is allocated at once.
+    fn charge_partial(&mut self) -> Result<(), Status> {
         let begun = if self.gathered.is_empty() { &self.chunk[..] } else { &self.gathered };
-        if begun.is_empty() || self.held.is_some() {
-            return Ok(());
-        }
-        self.hold(length(begun).map_or(self.max, |length| PREFIX + length))
+        length(begun).map_or(Ok(()), |length| self.hold(length))
     }
 
     fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        /// As much as one frame brings: who asks for little goes on while others fill the room.
-        const LITTLE: usize = 16 * 1024;
-        if let Some(room) = &self.room {
-            if bytes > LITTLE {
-                room.check()?;
-            }
-            self.held = Some(room.hold(bytes));
+        if let Some((api, connection)) = self.payer.as_ref().filter(|_| bytes > UNCHARGED_BYTES) {
+            self.held.get_or_insert_with(|| RequestCharge::new(&api.memory, connection.backlog())).grow_to(bytes)?;
         }
         Ok(())
     }
@@ -133,6 +134,9 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
         if self.chunk.is_empty() && self.gathered.is_empty() {
             self.chunk = data;
             return;
+        }
+        if let Some((_, connection)) = &self.payer {
+            connection.backlog().record_transfer(data.len());
         }
         if self.gathered.is_empty() {
             // The length was checked against `max` if it is known by now, so this cannot be made to reserve more.
@@ -156,19 +160,25 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
         if !complete {
             return Ok(None);
         }
-        self.check_flag(flag)?;
-        Ok(Some(if self.gathered.is_empty() {
+        let message = if self.gathered.is_empty() {
             self.chunk.advance(PREFIX);
             self.chunk.split_to(length)
         } else {
             self.gathered.advance(PREFIX);
-            self.gathered.split_to(length).freeze()
-        }))
+            // An idle stream must not keep the buffer of its last message.
+            self.chunk = std::mem::take(&mut self.gathered).freeze();
+            self.chunk.split_to(length)
+        };
+        if self.chunk.is_empty() {
+            self.chunk = Bytes::new();
+        }
+        self.decompress(flag, message).map(Some)
     }
 
-    fn check_flag(&self, flag: u8) -> Result<(), Status> {
+    fn decompress(&self, flag: u8, message: Bytes) -> Result<Bytes, Status> {
         match flag {
-            0 => Ok(()),
+            0 => Ok(message),
+            1 if self.encoding.as_deref() == Some("gzip") => inflate(&message, self.max),
             1 => Err(match self.encoding.as_deref() {
                 None | Some("" | "identity") => {
                     Status::new(Code::Internal, "grpc: compressed flag set with identity or empty encoding")
@@ -202,6 +212,35 @@ pub(super) fn no_decompressor(encoding: &str) -> Status {
     Status::with(Code::Unimplemented, text)
 }
 
+/// The compression that a request announces.
+#[must_use]
+pub fn encoding(headers: &http::HeaderMap) -> Option<String> {
+    headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).map(str::to_owned)
+}
+
+/// Inflates a gzip message, and stops one byte beyond `max`. The error texts are those of grpc-go.
+fn inflate(message: &[u8], max: usize) -> Result<Bytes, Status> {
+    let mut inflated = Vec::new();
+    let mut decoder = flate2::bufread::MultiGzDecoder::new(message).take((max as u64).saturating_add(1));
+    if let Err(error) = decoder.read_to_end(&mut inflated) {
+        return Err(Status::with(Code::Internal, format!("grpc: failed to decompress the message: {error}")));
+    }
+    if inflated.len() > max {
+        let text = format!("grpc: received message after decompression larger than max {max}");
+        return Err(Status::with(Code::ResourceExhausted, text));
+    }
+    Ok(inflated.into_boxed_slice().into())
+}
+
+/// Rejects a response that is too long for gRPC.
+pub(super) fn check_length(length: usize) -> Result<(), Status> {
+    if length <= MAX_SEND_BYTES {
+        return Ok(());
+    }
+    let text = format!("grpc: trying to send message larger than max ({length} vs. {MAX_SEND_BYTES})");
+    Err(Status::with(Code::ResourceExhausted, text))
+}
+
 fn length(held: &[u8]) -> Option<usize> {
     let prefix = held.first_chunk::<PREFIX>()?;
     let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]);
@@ -213,24 +252,49 @@ pub(super) struct Framed {
     /// Nothing when all is taken.
     next: Option<Bytes>,
     rest: std::vec::IntoIter<Bytes>,
-    /// The room that a long one takes, until it is gone.
-    _held: Option<Held>,
+    /// None for a small message. It leaves with the last piece.
+    held: Option<Box<Held>>,
+}
+
+struct Held {
+    charge: Charge,
+    pending: Option<Pending>,
 }
 
 impl Framed {
     pub(super) fn new(first: Bytes, rest: Vec<Bytes>) -> Self {
-        Self { next: Some(first), rest: rest.into_iter(), _held: None }
+        Self { next: Some(first), rest: rest.into_iter(), held: None }
     }
 
-    /// The room is free again when the message is gone.
-    pub(super) fn with(self, held: Held) -> Self {
-        Self { _held: Some(held), ..self }
+    /// Keeps the charge until the transport has dropped the last piece.
+    pub(super) fn with(self, charge: Option<Charge>) -> Self {
+        Self { held: charge.map(|charge| Box::new(Held { charge, pending: None })), ..self }
+    }
+
+    pub(super) fn is_charged(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Counts the charge as waiting for this connection's client.
+    pub(super) fn pending_in(mut self, backlog: &Backlog) -> Self {
+        if let Some(held) = &mut self.held {
+            held.pending = Some(backlog.add(held.charge.bytes()));
+        }
+        self
     }
 
     pub(super) fn next_piece(&mut self) -> Option<Bytes> {
-        let piece = self.next.take();
-        self.next = self.rest.next();
-        piece
+        let piece = match &mut self.next {
+            Some(next) if next.len() > SLICE_BYTES => next.split_to(SLICE_BYTES),
+            next => std::mem::replace(next, self.rest.next())?,
+        };
+        if let Some(pending) = self.held.as_ref().and_then(|held| held.pending.as_ref()) {
+            pending.backlog().record_transfer(piece.len());
+        }
+        Some(match self.held.take_if(|_| self.next.is_none()) {
+            Some(held) => memory::attach(piece, held),
+            None => piece,
+        })
     }
 
     /// Bytes of all pieces that are left.
@@ -265,7 +329,8 @@ pub fn in_frame(message: &Bytes) -> Bytes {
 /// What stands before a message of so many bytes.
 pub fn put_prefix(buffer: &mut BytesMut, length: usize) {
     buffer.put_u8(0);
-    buffer.put_u32(u32::try_from(length).expect("replies are kept below MAX_SEND, which 32 bits hold"));
+    // A message that does not fit fails `check_length` before it is sent.
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }
 
 /// A message of a unary call.

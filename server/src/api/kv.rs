@@ -13,14 +13,19 @@ use super::{
     Api,
     frame::{self, Framed},
     metadata::Metadata,
-    range::{self, Effort},
+    range::Effort,
     status::Status,
 };
 use crate::{
+    error::Error,
+    memory::{Pool, UNCHARGED_BYTES},
     mvcc::ReadView,
     state::{self, Request},
     types::Revision,
 };
+
+/// The most that a read-only txn collects on a runtime, before it is charged.
+const INLINE_TXN_BYTES: usize = 1 << 20;
 
 /// A reply that came from apply, which knows the revision and nothing of this member, with its whole header.
 macro_rules! headed {
@@ -82,6 +87,7 @@ pub(super) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
 
 pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
     let size = message.len();
+    super::wire_count::check_txn(&message, api.limits.max_txn_all_ops)?;
     let request: pb::TxnRequest = frame::decode(message)?;
     state::check_txn(&request, api.limits.max_txn_ops)?;
     state::check_nesting(&request, api.limits.max_txn_all_ops, api.limits.max_txn_depth)?;
@@ -103,17 +109,37 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
-    let max_bytes = api.rooms.replies.capacity();
-    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, max_bytes);
-    if let Some(response) = effort(&request, &view).at_once(&view, read) {
-        return Ok(frame::encode(&pb::TxnResponse { header, ..response? }).into());
+    let encode = move |response| Framed::from(frame::encode(&pb::TxnResponse { header, ..response }));
+    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, INLINE_TXN_BYTES);
+    match effort(&request, &view).at_once(&view, read) {
+        None | Some(Err(Error::TxnReplyTooLarge)) => {}
+        Some(response) => {
+            let reply = encode(response?);
+            let charge = (reply.len() > UNCHARGED_BYTES).then(|| api.memory.charge(Pool::Replies, reply.len()));
+            if let Ok(charge) = charge.transpose() {
+                return Ok(reply.with(charge));
+            }
+        }
     }
     let published = api.handle.published().clone();
-    let make = move || {
-        Ok(frame::encode(&pb::TxnResponse { header, ..state::read_txn(&published, &view, &request, max_bytes)? })
-            .into())
-    };
-    range::make_long(api, make).await
+    Box::pin(api.build(0, move |memory| {
+        // The size is unknown, so the allowance grows until the response fits. Half of it is for the encoded copy.
+        let (largest, mut charge) = (memory.largest(Pool::Replies), memory.empty(Pool::Replies));
+        for allowance in [largest / 64, largest / 16, largest / 4, largest] {
+            charge.grow_to(allowance)?;
+            match state::read_txn(&published, &view, &request, allowance / 2) {
+                Err(Error::TxnReplyTooLarge) => {}
+                response => {
+                    let reply = encode(response?);
+                    frame::check_length(reply.len())?;
+                    charge.set(reply.len());
+                    return Ok(reply.with(Some(charge)));
+                }
+            }
+        }
+        Err(memory.too_large(Pool::Replies).into())
+    }))
+    .await
 }
 
 /// The ranges of both branches; a read-only txn holds nothing else.

@@ -14,10 +14,21 @@ use conclave_proto::{
     etcdserverpb as pb,
 };
 
-use super::{Api, body::Outgoing, frame, frame::Messages, kv::headed, metadata::Metadata, status::Status};
+use super::{
+    Api,
+    body::Outgoing,
+    budget::BuildError,
+    frame,
+    frame::{Framed, Messages},
+    kv::headed,
+    metadata::Metadata,
+    status::Status,
+};
 use crate::{
     error::Error,
     lease,
+    memory::{Budget, Pool},
+    mvcc::ReadView,
     state::{self, Request},
     types::LeaseId,
 };
@@ -97,7 +108,7 @@ pub(super) async fn end(api: &Api, who: &Metadata, id: LeaseId) -> Result<pb::Le
     Ok(headed!(api, answer, LeaseRevoke))
 }
 
-pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
     let request: pb::LeaseTimeToLiveRequest = frame::decode(message)?;
     let id = LeaseId(request.id);
     let asked = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
@@ -116,10 +127,32 @@ pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
         response.ttl = lease.remaining_ms / 1000;
         response.granted_ttl = lease.granted_ms / 1000;
         if request.keys {
-            response.keys = api.readers.run(move || lease::keys(&view.view, id)).await?;
+            return api.build(0, move |memory| with_keys(response.clone(), &view, memory)).await;
         }
     }
-    Ok(frame::encode(&response))
+    Ok(frame::encode(&response).into())
+}
+
+/// Adds the lease's keys, and charges them and their encoded copy as they are read.
+fn with_keys(
+    mut response: pb::LeaseTimeToLiveResponse,
+    view: &ReadView,
+    memory: &Budget,
+) -> Result<Framed, BuildError> {
+    const KEYS_PER_READ: usize = 32;
+    let (mut charge, mut from) = (memory.empty(Pool::Replies), Vec::new());
+    loop {
+        let keys = lease::held(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
+        let Some((_, last)) = keys.last() else { break };
+        from = [&last[..], &[0]].concat();
+        charge
+            .grow_to(charge.bytes() + 2 * keys.iter().map(|(_, key)| size_of::<Bytes>() + key.len()).sum::<usize>())?;
+        response.keys.extend(keys.into_iter().map(|(_, key)| key));
+    }
+    let reply = frame::encode(&response);
+    frame::check_length(reply.len())?;
+    charge.set(reply.len());
+    Ok(Framed::from(reply).with(Some(charge)))
 }
 
 pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {

@@ -79,7 +79,7 @@ impl<'a> Lookout<'a> {
         if response.canceled && response.created {
             return Err(Error::RequestTooManyRequests);
         }
-        if response.canceled {
+        if response.canceled || frame.stored.is_some() {
             self.seen.push_back(None);
         }
         let header = response.header.unwrap_or_default();

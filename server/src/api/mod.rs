@@ -8,8 +8,8 @@
 //! - Nothing a client sends can panic or be held beyond a bound: messages are cut at `max_request_bytes` plus 512 KiB,
 //!   a stream handler runs only while flow control takes what it makes (`tests::framing::garbage`, `too_large`).
 //! - A reply of a linearizable call comes from a view taken after the call came in (`Handle::linearizable`).
-//! - A read that may be long never runs on a runtime: it goes to the bounded pool of [`readers`], and what comes of it has
-//!   bounded [`room`]. So does a short one that meets a long run of deleted keys (process test `calm`).
+//! - A read that may be long never runs on a runtime: it goes to the bounded pool of [`readers`], and what comes of it fits
+//!   the memory [`budget`]. So does a short one that meets a long run of deleted keys (process test `calm`).
 //! - While authentication is on, no call tells or does anything before the one door let it through ([`door`];
 //!   process test `auth_matrix`: every method, by users of all kinds).
 //! - A password runs no longer than it must: it is hashed on threads of its own, and no reply, log or entry holds it.
@@ -35,6 +35,7 @@ mod attempt;
 mod audit;
 mod auth;
 mod body;
+mod budget;
 mod call;
 mod cluster;
 mod door;
@@ -61,17 +62,19 @@ mod passwords;
 mod place;
 mod quotas;
 mod range;
+mod range_cursor;
 mod range_stream;
 mod rates;
 mod readers;
 mod reflection;
-mod room;
 mod session;
 mod shares;
 mod snapshot;
+mod stall;
 mod status;
 mod tokens;
 mod watch;
+mod wire_count;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -83,9 +86,10 @@ use std::{sync::Arc, time::Duration};
 
 pub use audit::{Audit, Origin};
 pub use body::Body;
+pub use budget::RequestCharge;
 pub use call::{answer, is_grpc, is_watch, refusal, stream, unavailable};
 pub use fairness::Appetite;
-pub use frame::{Messages, decode, decode_streamed, encode as framed, in_frame, put_prefix};
+pub use frame::{Messages, decode, decode_streamed, encode as framed, encoding, in_frame, put_prefix};
 pub use health::Busy;
 pub use incoming::Incoming;
 pub use jwt::Jwt;
@@ -96,8 +100,8 @@ pub use method::{Method, Shape};
 pub use passwords::Passwords;
 pub use rates::Rates;
 pub use readers::Readers;
-pub use room::{Held, Room, Rooms};
 pub use shares::Shares;
+pub use stall::stalled;
 pub use status::{Status, ok_trailers};
 
 use conclave_proto::etcdserverpb as pb;
@@ -105,6 +109,7 @@ use tokio::sync::{Semaphore, watch::Receiver};
 
 use crate::{
     error::Error,
+    memory::Budget,
     metrics::Calls,
     node::Handle,
     tls::Certificates,
@@ -151,7 +156,9 @@ pub struct Api {
     member: MemberId,
     limits: Limits,
     readers: Arc<Readers>,
-    rooms: Rooms,
+    memory: Budget,
+    /// Lets one large range at a time use a reader to measure its length.
+    measuring: Semaphore,
     passwords: Arc<Passwords>,
     data_dir: std::path::PathBuf,
     shares: Arc<Shares>,
@@ -175,7 +182,7 @@ pub struct Api {
 pub struct Common {
     pub limits: Limits,
     pub readers: Arc<Readers>,
-    pub rooms: Rooms,
+    pub memory: Budget,
     pub passwords: Arc<Passwords>,
     pub data_dir: std::path::PathBuf,
     pub shares: Arc<Shares>,
@@ -205,7 +212,8 @@ impl Api {
             handle,
             limits: common.limits,
             readers: common.readers,
-            rooms: common.rooms,
+            memory: common.memory,
+            measuring: Semaphore::new(1),
             passwords: common.passwords,
             data_dir: common.data_dir,
             shares: common.shares,
@@ -228,10 +236,10 @@ impl Api {
         self.audit.is_some() || self.traces.is_some()
     }
 
-    /// For requests of which only a part has come.
+    /// The memory budget of all clients.
     #[must_use]
-    pub fn room_for_requests(&self) -> &Arc<Room> {
-        &self.rooms.requests
+    pub fn memory(&self) -> &Budget {
+        &self.memory
     }
 
     /// The largest message that is read, in bytes.

@@ -228,7 +228,7 @@ pub(super) fn all_below(prefix: &Bytes) -> KeyRange {
 async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let published = api.handle.published().clone();
     let txn = pb::TxnRequest { success: ops([Request::RequestRange(request)]), ..Default::default() };
-    let max_bytes = api.rooms.replies.capacity();
+    let max_bytes = api.memory.largest(crate::memory::Pool::Replies);
     let reply = api.readers.run(move || state::read_txn(&published, &view, &txn, max_bytes)).await??;
     Ok(reply.responses.into_iter().find_map(ranged).unwrap_or_default())
 }

@@ -1,28 +1,40 @@
-//! Range.
+//! Range. A response is built in memory if it fits the budget. Otherwise an unsorted range is streamed, and any other waits.
 
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use conclave_proto::etcdserverpb as pb;
+use prost::Message;
 
 use super::{
     Api,
-    encode::RangeReply,
+    body::Outgoing,
+    budget::BuildError,
+    call::Reply,
+    encode::{self, RangeReply},
     frame::{self, Framed},
     metadata::Metadata,
+    range_cursor::{Next, RangeCursor, ViewGuard},
     status::Status,
 };
 use crate::{
     error::Error,
-    mvcc::{self, KeyRange, Published, Query, ReadView},
+    memory::Pool,
+    mvcc::{self, KeyRange, Published, Query, ReadView, Summary},
     state::{self, Request},
 };
+
+/// A longer response would delay the runtime's other calls, however few keys it has.
+const INLINE_BYTES: usize = 8 << 20;
+
+/// The most that one job measures before other reads get the thread.
+const MEASURE_BYTES: usize = 4 << 20;
 
 /// A list this long is read on the runtime: at about 0.2-0.3 µs a key it costs less than two hand-overs to a thread
 /// would delay everybody else's calls. It is also the page size of kube-apiserver, twice.
 const INLINE_LIMIT: usize = 1000;
 
-pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
+pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
     let request: pb::RangeRequest = frame::decode(message)?;
     state::check_range(&request)?;
     let status = api.handle.status();
@@ -33,28 +45,102 @@ pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let view = api.reading(&metadata, request.serializable, &asked).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
-    if let Some(reply) =
-        Effort::of(&query, &view).at_once(&view, |view| read(api.handle.published(), view, &query, &header))
-    {
-        return reply?.finish();
+    let inline = |view: &ReadView| {
+        let reply = RangeReply::new(&api.memory, INLINE_BYTES.min(max_buffered_bytes(api)));
+        read(api.handle.published(), view, &query, &header, reply)
+    };
+    match Effort::of(&query, &view).at_once(&view, inline) {
+        Some(Ok(reply)) => Ok(Reply::Whole(reply)),
+        Some(Err(BuildError::Failed(status))) => Err(status),
+        Some(Err(BuildError::Memory(_))) | None => Box::pin(read_long(api, view, query, header)).await,
     }
-    let published = api.handle.published().clone();
-    make_long(api, move || read(&published, &view, &query, &header)?.finish()).await
 }
 
-/// Makes a reply where it delays nobody, if there is room for it until its client has it.
-pub(super) async fn make_long(
-    api: &Api,
-    make: impl FnOnce() -> Result<Framed, Status> + Send + 'static,
-) -> Result<Framed, Status> {
-    let room = Arc::clone(&api.rooms.replies);
-    let made = api.readers.run(move || {
-        room.check()?;
-        let reply = make()?;
-        let held = room.hold(reply.len());
-        Ok(reply.with(held))
-    });
-    made.await?
+/// A response that can be streamed takes no more of the budget than this.
+fn max_buffered_bytes(api: &Api) -> usize {
+    api.memory.largest(Pool::Replies) / 8
+}
+
+async fn read_long(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Reply, Status> {
+    let can_stream = query.is_plain() && !matches!(query.range, KeyRange::One(_));
+    let max_bytes = if can_stream { max_buffered_bytes(api) } else { usize::MAX };
+    let whole = {
+        let (published, view, query) = (api.handle.published().clone(), Arc::clone(&view), query.clone());
+        api.build(0, move |memory| match read(&published, &view, &query, &header, RangeReply::new(memory, max_bytes)) {
+            Err(BuildError::Memory(_)) if can_stream => Ok(None),
+            outcome => outcome.map(Some),
+        })
+    };
+    Ok(match whole.await? {
+        Some(reply) => Reply::Whole(reply),
+        None => Reply::Large(Box::new(LargeRange::measure(api, view, query, header).await?)),
+    })
+}
+
+/// A response that is read twice: once for the length that gRPC sends first, and then in chunks as the client takes them.
+pub(super) struct LargeRange {
+    /// The gRPC prefix and the response header.
+    head: Bytes,
+    cursor: RangeCursor,
+    _view: ViewGuard,
+}
+
+impl LargeRange {
+    async fn measure(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Self, Status> {
+        let (start, guard) = RangeCursor::new(api.handle.published(), view, query);
+        let (mut cursor, mut length) = (start.clone(), 0);
+        let Summary { count, more } = loop {
+            let _turn = api.measuring.acquire().await;
+            let slice = api.build(0, move |_| {
+                let mut bytes = 0;
+                let next = cursor.advance(|version| {
+                    if bytes >= MEASURE_BYTES {
+                        return ControlFlow::Break(());
+                    }
+                    bytes += encode::field_len(version);
+                    ControlFlow::Continue(())
+                })?;
+                Ok((bytes, next))
+            });
+            let (bytes, next) = slice.await?;
+            length += bytes;
+            frame::check_length(length)?;
+            match next {
+                Next::More(next) => cursor = *next,
+                Next::Done(summary) => break summary,
+            }
+        };
+        length += pb::RangeResponse { header: Some(header), kvs: Vec::new(), more, count }.encoded_len();
+        frame::check_length(length)?;
+        let mut head = BytesMut::new();
+        frame::put_prefix(&mut head, length);
+        pb::RangeResponse { header: Some(header), ..Default::default() }.encode_raw(&mut head);
+        Ok(Self { head: head.freeze(), cursor: start, _view: guard })
+    }
+
+    pub(super) async fn send(&self, api: &Api, out: &Outgoing) -> Result<(), Status> {
+        let (mut cursor, mut head, max_bytes) = (self.cursor.clone(), Some(self.head.clone()), api.chunk_bytes());
+        loop {
+            let backlog = out.backlog.clone();
+            let chunk = api.build(max_bytes, move |memory| {
+                let mut chunk = RangeReply::new(memory, max_bytes);
+                let next = cursor.fill(&mut chunk, usize::MAX)?;
+                if let Next::Done(summary) = next {
+                    chunk.summary(summary);
+                }
+                Ok((chunk.finish_part().pending_in(&backlog), next))
+            });
+            let (chunk, next) = chunk.await?;
+            // Only now, so that a failure of the first chunk does not leave half a message.
+            if let Some(head) = head.take() {
+                out.send(head).await;
+            }
+            out.send_framed(chunk).await;
+            let Next::More(next) = next else { return Ok(()) };
+            cursor = *next;
+            out.flush().await;
+        }
+    }
 }
 
 /// How long a read takes, beside the time that handing it to a thread would take.
@@ -70,18 +156,16 @@ pub(super) enum Effort {
 impl Effort {
     pub(super) fn of(query: &Query, view: &ReadView) -> Self {
         let current = query.revision.0 == 0 || query.revision == view.position.revision;
-        let filtered = query.sort.is_some()
-            || [query.min_mod, query.max_mod, query.min_create, query.max_create].iter().any(|bound| bound.0 != 0);
         let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
         match &query.range {
             KeyRange::One(_) => Self::Lookup,
             // At the current revision the count index answers; at a past one every key is looked at.
-            _ if current && !filtered && few => Self::Scan,
+            _ if current && query.is_plain() && few => Self::Scan,
             _ => Self::Long,
         }
     }
 
-    /// Reads on the runtime. None: it is long, or has turned out to be, and is left to [`make_long`].
+    /// Reads on the runtime. None: it is long, or has turned out to be, and is left to a reader thread.
     pub(super) fn at_once<T>(self, view: &ReadView, read: impl FnOnce(&ReadView) -> T) -> Option<T> {
         match self {
             Self::Lookup => Some(read(view)),
@@ -96,15 +180,11 @@ fn read(
     view: &ReadView,
     query: &Query,
     header: &pb::ResponseHeader,
-) -> Result<RangeReply, Error> {
-    /// A key and a value of the sizes that services mostly keep (Kubernetes: about 1 KiB).
-    const LIKELY: usize = 1024;
-    let mut reply = RangeReply::new(LIKELY);
+    mut reply: RangeReply<'_>,
+) -> Result<Framed, BuildError> {
     reply.header(header);
-    mvcc::read_past(published, view, query.revision, |view| {
-        let summary = mvcc::range(&view.view, view.position, query, &mut |version| reply.push(version))?;
-        reply.summary(summary);
-        Ok(())
-    })?;
-    Ok(reply)
+    let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut reply);
+    let summary = mvcc::read_past(published, view, query.revision, read)?.ok_or_else(|| reply.exhausted())?;
+    reply.summary(summary);
+    Ok(reply.finish()?)
 }

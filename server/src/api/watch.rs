@@ -12,14 +12,22 @@ use conclave_proto::{
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
 };
 
-use super::{Api, body::Outgoing, frame, frame::Messages, metadata::Metadata, status::Status};
+use super::{
+    Api,
+    body::Outgoing,
+    frame,
+    frame::{Framed, Messages},
+    metadata::Metadata,
+    status::Status,
+};
 use crate::{
-    error::Error,
+    error::{Code, Error},
+    memory::Pool,
     mutants::{self, Mutant},
     mvcc::KeyRange,
     state::Request,
     types::Revision,
-    watch::{Create, Frame, Inbox, Input, Outbox, StreamId, Taken},
+    watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
 };
 
 /// Each is looked for with each change.
@@ -109,7 +117,12 @@ pub(super) async fn watch<B>(
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let outbox = Outbox::among(api.limits.watch_outbox_bytes, metadata.crowd.clone().unwrap_or_default());
+    let outbox = Outbox::among(
+        api.limits.watch_outbox_bytes,
+        metadata.crowd.clone().unwrap_or_default(),
+        &api.memory,
+        &out.backlog,
+    );
     let stream = Stream::open(api.handle.watch_inbox(), outbox)?;
     let mut frames = Vec::new();
     let mut listening = true;
@@ -132,7 +145,7 @@ where
             Step::Request(message) => request(api, metadata, &stream, read(message)?).await?,
             Step::HalfClosed => listening = false,
             Step::Frames(taken) => {
-                send(&mut frames, out).await;
+                send(api, &stream.outbox, &mut frames, out).await?;
                 match taken {
                     Taken::All => {}
                     Taken::AllSendDrained => stream.send(Input::Drained { stream: stream.id })?,
@@ -167,7 +180,7 @@ async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[
         return None;
     }
     if ranges.len() > MAX_RANGES {
-        return Some(format!("conclave: a watcher has {} ranges, and may have {MAX_RANGES}", ranges.len()));
+        return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
     }
     for range in ranges {
         let is_open = *range.range_end == [0];
@@ -185,10 +198,15 @@ fn from(key: &Bytes) -> &[u8] {
     if key.is_empty() { &[0] } else { key }
 }
 
+/// Copies a short key, so that a watcher does not pin the buffer of its request. A long key keeps its request's charge.
+fn detach(key: Bytes) -> Bytes {
+    if key.len() <= 256 { Bytes::copy_from_slice(&key) } else { key }
+}
+
 fn parse(create: &pb::WatchCreateRequest, ranges: Vec<WatchRange>, keys_only: bool) -> Create {
     let parsed = |range: WatchRange| {
         let key = if range.key.is_empty() { Bytes::from_static(&[0]) } else { range.key };
-        KeyRange::parse(&key, &range.range_end)
+        KeyRange::parse(&detach(key), &detach(range.range_end))
     };
     let filtered = |filter: FilterType| create.filters.contains(&(filter as i32));
     Create {
@@ -204,28 +222,71 @@ fn parse(create: &pb::WatchCreateRequest, ranges: Vec<WatchRange>, keys_only: bo
     }
 }
 
-/// Sends the frames as framed messages, in chunks.
-async fn send(frames: &mut Vec<Frame>, out: &Outgoing) {
+/// Sends the frames as framed messages, in chunks. The outbox holds their charge until its next take.
+async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoing) -> Result<(), Status> {
     let waiting: usize = frames.iter().map(|frame| frame::PREFIX + frame.message_len()).sum();
     let mut left = waiting;
     let mut chunk = BytesMut::with_capacity(left.min(CHUNK));
     for response in frames.drain(..) {
-        let whole = frame::PREFIX + response.message_len();
+        left -= frame::PREFIX + response.message_len();
+        if let Some(stored) = &response.stored {
+            out.send_charged(mem::take(&mut chunk).freeze()).await;
+            Box::pin(send_stored(api, outbox, &response, stored, out)).await?;
+            continue;
+        }
         frame::put_prefix(&mut chunk, response.message_len());
         if response.body.len() < COPY_BELOW {
             response.write(&mut chunk);
         } else {
-            // The watch id alone, which is what differs between the watchers that share the body.
-            Frame { watch_id: response.watch_id, body: Bytes::new() }.write(&mut chunk);
-            out.send(mem::take(&mut chunk).freeze()).await;
-            out.send(response.body).await;
+            response.write_id(&mut chunk);
+            out.send_charged(mem::take(&mut chunk).freeze()).await;
+            out.send_charged(response.body).await;
         }
-        left -= whole;
         if chunk.len() >= CHUNK - COPY_BELOW {
-            out.send(mem::replace(&mut chunk, BytesMut::with_capacity(left.min(CHUNK))).freeze()).await;
+            out.send_charged(mem::replace(&mut chunk, BytesMut::with_capacity(left.min(CHUNK))).freeze()).await;
         }
     }
-    if !chunk.is_empty() {
-        out.send(chunk.freeze()).await;
+    out.send_charged(chunk.freeze()).await;
+    if waiting >= COPY_BELOW {
+        out.flush().await;
     }
+    Ok(())
+}
+
+/// Reads a response's events from the store and sends them, one chunk at a time.
+async fn send_stored(
+    api: &Api,
+    outbox: &Outbox,
+    response: &Frame,
+    stored: &Arc<StoredEvents>,
+    out: &Outgoing,
+) -> Result<(), Status> {
+    let (mut cursor, mut is_first) = (Some(EventCursor::default()), true);
+    let max_bytes = api.chunk_bytes().min(stored.bytes());
+    while let Some(at) = cursor {
+        out.flush().await;
+        let (events, published, backlog) = (Arc::clone(stored), api.handle.published().clone(), out.backlog.clone());
+        outbox.set_reading_store(true);
+        let read = api.build(max_bytes, move |memory| {
+            let (chunk, next) = events.read(&published, at, max_bytes)?;
+            let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
+            Ok((Framed::from(chunk).with(Some(charge)).pending_in(&backlog), next))
+        });
+        // On this code, clients resume after their last event. The hub then reports a compaction in the usual way.
+        let interrupted =
+            |status: Status| Status::with(Code::Unavailable, format!("conclave: watch interrupted: {}", status.text));
+        let (chunk, next) = read.await.map_err(interrupted)?;
+        outbox.set_reading_store(false);
+        if mem::take(&mut is_first) || stored.is_fragmented() {
+            let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
+            frame::check_length(length)?;
+            let mut head = BytesMut::new();
+            frame::put_prefix(&mut head, length);
+            response.write(&mut head);
+            out.send(head.freeze()).await;
+        }
+        out.send_framed(chunk).await;
+        cursor = next;
+    }
+    Ok(())
 }

@@ -307,9 +307,9 @@ flags! {
             "Timeout for the first bytes of a connection, and for the headers of a request.";
         "max-header-bytes" Number, "16384", Works, "Maximum size of a request's headers.";
         "max-pending-resets" Number, "65536", Works,
-            "Calls of a connection that its client may take back before they were looked at; then it is sent away.";
+            "Close a connection whose client cancels more calls than this before they start, in a row and within 10 seconds.";
         "max-error-resets" Number, "1024", Works,
-            "Calls of a connection that may fail for frames that its client should not have sent; then it is sent away.";
+            "Close a connection on which more calls than this fail with HTTP/2 protocol errors within 10 seconds.";
         "max-watchers" Number, "100000", Works, "Most watchers of clients at a time; each takes up to 600 bytes.";
         "max-watchers-per-connection" Number, "10000", Works, "Most of them on one connection, over all its streams.";
         "max-leases" Number, "1000000", Works, "Maximum number of leases and sessions in the cluster.";
@@ -317,10 +317,15 @@ flags! {
             "Maximum number of compares and operations in a transaction, including nested ones. If unset, at least three \
              times --max-txn-ops.";
         "max-txn-depth" Number, "8", Works, "Maximum nesting depth of transactions. More than 48 counts as 48.";
+        "max-client-memory-bytes" Number, "0", Works,
+            "Memory for the requests, responses and watch buffers of all clients; each kind may take half. 0: a third of the \
+             process's memory limit after --block-cache-bytes, from 32 MiB to 4 GiB.";
         "max-reply-bytes" Number, "1073741824", Works,
-            "Memory for long lists that clients have asked for and not taken yet; while it is full, no other is made.";
+            "Memory for responses that clients have not read yet, within --max-client-memory-bytes. Beyond it, reads are \
+             streamed, wait or fail.";
         "max-incomplete-bytes" Number, "1073741824", Works,
-            "Memory for requests of which only a part has come; while it is full, no other may come in parts.";
+            "Memory for requests being received or served, within --max-client-memory-bytes. Beyond it, requests above 4 KiB \
+             are rejected.";
         "max-writes" Number, "5000", Works,
             "Maximum number of client writes in flight on this member. Further writes are rejected.";
         "max-requests-per-user" Number, "0", Works,

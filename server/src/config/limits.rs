@@ -29,6 +29,8 @@ pub struct LimitsConfig {
     /// Operations of a transaction with all that are nested in it, and how deep they are nested.
     pub txn_all_ops: usize,
     pub txn_depth: usize,
+    /// The budget for requests, responses and watch buffers together. None: derive it from the memory limit.
+    pub client_memory_bytes: Option<usize>,
     /// Of long replies that their clients have not taken yet.
     pub reply_bytes: usize,
     /// Of requests of which only a part has come.
@@ -82,6 +84,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         leases: count("max-leases")?,
         txn_all_ops,
         txn_depth: count("max-txn-depth")?,
+        client_memory_bytes: Some(values.size("max-client-memory-bytes")?).filter(|bytes| *bytes > 0),
         reply_bytes: count("max-reply-bytes")?,
         incomplete_bytes: count("max-incomplete-bytes")?,
         writes: count("max-writes")?,

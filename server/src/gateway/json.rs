@@ -15,8 +15,22 @@ use crate::{
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
+/// Each value takes far more memory than text. A body may have this many, or one for every 8 bytes.
+const MAX_VALUES: usize = 200_000;
+
+/// The text around each message of a stream.
+pub(super) const RESULT_BEGIN: &str = "{\"result\":";
+pub(super) const RESULT_END: &str = "}\n";
+
 /// The framed message that a value stands for.
 pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status> {
+    let max_values = MAX_VALUES.max(value.len() / 8);
+    if value.iter().filter(|byte| matches!(byte, b',' | b'{')).count() > max_values {
+        return Err(Status::with(
+            Code::ResourceExhausted,
+            format!("conclave: the JSON body has more than {max_values} values"),
+        ));
+    }
     let mut value = serde_json::Deserializer::from_slice(value);
     let message = DynamicMessage::deserialize_with_options(of.clone(), &mut value, &READ);
     let message =
@@ -27,7 +41,7 @@ pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status
 /// A message in JSON; in a stream it is one line, as its result.
 pub(super) fn write(message: Bytes, of: &MessageDescriptor, streamed: bool) -> Result<Bytes, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::with(Code::Internal, format!("conclave: {error}"));
-    let (before, after) = if streamed { ("{\"result\":", "}\n") } else { ("", "") };
+    let (before, after) = if streamed { (RESULT_BEGIN, RESULT_END) } else { ("", "") };
     // Bytes grow by a third; names and numbers come on top.
     let mut json = Vec::with_capacity(message.len() + message.len() / 2 + 128);
     json.extend_from_slice(before.as_bytes());

@@ -10,8 +10,8 @@
 //!   a user's is turned away while authentication is on, as by etcd (`gateway::a_certificate_is_nobody`, a process test).
 //! - Of the headers, `Authorization`, `Grpc-Timeout` and what begins with `Grpc-Metadata-` go with the call. No cookie does,
 //!   so a page from elsewhere speaks for nobody.
-//! - A message in JSON is at most twice as large as the largest one: bytes grow by a third in base64. An answer that becomes
-//!   JSON is at most [`replies::MOST`]. What is long is turned on the readers' threads, never on a runtime.
+//! - A message in JSON is at most twice as large as the largest one: bytes grow by a third in base64. A long request is converted
+//!   on a reader thread. A response of any size is converted in small pieces, as the client reads it ([`transcode`]).
 //!
 //! *Life of a request*: the connection asks `http::Access` who may come here at all. The first message of the body is read and
 //! turned, those of a stream one after the other while it goes on ([`requests`]). A unary answer is one object, a stream a line
@@ -24,6 +24,7 @@ mod json;
 mod replies;
 mod requests;
 mod routes;
+mod transcode;
 mod websocket;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -43,8 +44,9 @@ use self::{
     routes::Route,
 };
 use crate::{
-    api::{Api, Body, Readers, Shape, Status, framed},
+    api::{Api, Appetite, Body, Readers, Shape, Status, framed},
     error::Code,
+    memory::{Backlog, Budget},
     tls,
 };
 
@@ -82,6 +84,11 @@ impl Gateway {
         Self { api, routes, readers }
     }
 
+    #[must_use]
+    pub fn memory(&self) -> &Budget {
+        self.api.memory()
+    }
+
     /// Answers a request under a path of the gateway, whatever it holds.
     pub async fn call<B>(&self, parts: &Parts, body: B) -> Response<Body>
     where
@@ -112,17 +119,25 @@ impl Gateway {
         if parts.method != Method::POST {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
-        let (room, readers) = (self.api.room_for_requests(), Arc::clone(&self.readers));
-        let mut asked = Requests::new(body, self.longest_request(), room, route.asked.clone(), readers);
+        let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
+        let (connection, readers) = (Some(Appetite::new(backlog.clone())), Arc::clone(&self.readers));
+        let mut asked = Requests::new(
+            body,
+            self.longest_request(),
+            self.memory().clone(),
+            backlog.clone(),
+            route.asked.clone(),
+            readers,
+        );
         let first = asked.next().await?;
         let api = Rc::clone(&self.api);
         // Where one message is all that is asked, the rest is kept until there is an answer: a body that is dropped half read
         // ends its connection.
         let (response, _rest) = if route.method.shape() == Shape::BidiStream {
-            (api.call(request(route, parts, Stream::new(first, asked)), None).await, None)
+            (api.call(request(route, parts, Stream::new(first, asked)), connection).await, None)
         } else {
             let message = Body::whole(first.unwrap_or_else(|| framed(&())));
-            (api.call(request(route, parts, message), None).await, Some(asked))
+            (api.call(request(route, parts, message), connection).await, Some(asked))
         };
         if response.status() == StatusCode::BAD_REQUEST {
             // Of what is wrong with a gRPC request nothing else can come from here.
@@ -131,9 +146,11 @@ impl Gateway {
             return Err(Status::with(Code::InvalidArgument, text));
         }
         let streamed = route.method.shape() != Shape::Unary;
-        let mut replies = Replies::new(response, route.answered.clone(), Arc::clone(&self.readers), streamed);
+        let mut replies = Replies::new(response, route.answered.clone(), streamed, self.memory().clone(), backlog);
         match replies.next().await {
-            Ok(Some(line)) if streamed => Ok(answer(Body::other(Lines::new(line, replies)))),
+            Ok(Some(line)) if streamed || replies.is_inside_message() => {
+                Ok(answer(Body::other(Lines::new(line, replies))))
+            }
             Ok(whole) => Ok(answer(Body::whole(whole.unwrap_or_default()))),
             Err(status) => Ok(refuse(&status, streamed)),
         }

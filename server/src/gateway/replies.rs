@@ -3,83 +3,100 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::Response;
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use prost_reflect::MessageDescriptor;
 
-use super::{aside, json};
+use super::{
+    json,
+    transcode::{Step, Transcoder},
+};
 use crate::{
-    api::{Body, Messages, Readers, Status},
-    error::Code,
+    api::{Body, Status},
+    memory::{self, Backlog, Budget, Pool, UNCHARGED_BYTES},
 };
 
-/// The largest message that becomes JSON, in bytes. On its way there each key of a list takes near 1 KiB of memory, however
-/// short it is, and this is ten of the largest values that the default limit lets in.
-pub(super) const MOST: usize = 16 * 1024 * 1024;
+/// Converted in about a millisecond. Other calls run between two pieces.
+const PIECE_BYTES: usize = 32 << 10;
 
 /// The replies of one call.
 pub(super) struct Replies {
-    messages: Messages<Ending>,
-    of: MessageDescriptor,
-    readers: Arc<Readers>,
-    streamed: bool,
+    body: Body,
+    /// The error with which the call ended.
+    status: Option<Status>,
+    /// The rest of the body's last frame, which carries its charge.
+    frame: Bytes,
+    input: BytesMut,
+    transcoder: Transcoder,
+    memory: Budget,
+    backlog: Backlog,
 }
 
 impl Replies {
-    pub(super) fn new(response: Response<Body>, of: MessageDescriptor, readers: Arc<Readers>, streamed: bool) -> Self {
+    pub(super) fn new(
+        response: Response<Body>,
+        of: MessageDescriptor,
+        streamed: bool,
+        memory: Budget,
+        backlog: Backlog,
+    ) -> Self {
         let (head, body) = response.into_parts();
-        let body = Ending { body, status: Status::read(&head.headers) };
-        Self { messages: Messages::new(body, MOST, None, true), of, readers, streamed }
+        let (status, transcoder) = (Status::read(&head.headers), Transcoder::new(of, streamed, PIECE_BYTES));
+        Self { body, status, frame: Bytes::new(), input: BytesMut::new(), transcoder, memory, backlog }
     }
 
-    /// The next message in JSON; nothing once the call has ended well.
+    pub(super) fn is_inside_message(&self) -> bool {
+        self.transcoder.is_inside_message()
+    }
+
+    /// The next message in JSON, or the next piece of a large one. None once the call has succeeded.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let message = self.messages.next().await.map_err(|_| {
-            let text = format!(
-                "conclave: the answer is larger than {MOST} bytes, the most that is turned into JSON: ask for less at a time, or \
-                 over gRPC"
-            );
-            Status::with(Code::ResourceExhausted, text)
-        })?;
-        let Some(message) = message else {
-            return self.messages.body().status.clone().map_or(Ok(None), Err);
-        };
-        let (of, streamed) = (self.of.clone(), self.streamed);
-        aside(&self.readers, message.len(), move || json::write(message, &of, streamed)).await?.map(Some)
-    }
-}
-
-/// A reply's body without its trailers, which it keeps.
-struct Ending {
-    body: Body,
-    /// How the call ended, if it ended badly.
-    status: Option<Status>,
-}
-
-impl http_body::Body for Ending {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(Ok(frame)) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else { return Poll::Ready(None) };
-        Poll::Ready(match frame.into_trailers() {
-            Ok(trailers) => {
-                self.status = Status::read(&trailers);
-                None
+        if self.is_inside_message() {
+            tokio::task::yield_now().await;
+        }
+        let mut json = Vec::new();
+        while json.len() < PIECE_BYTES {
+            match self.transcoder.step(&mut self.input, &mut json)? {
+                Step::MessageEnded => break,
+                Step::NeedsInput if !self.read().await => return self.status.take().map_or(Ok(None), Err),
+                Step::NeedsInput | Step::Continues => {}
             }
-            Err(frame) => Some(Ok(frame)),
-        })
+        }
+        if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        let bytes = json.capacity();
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(Some(json.into()));
+        }
+        Ok(Some(memory::attach(json.into(), (self.memory.force(Pool::Replies, bytes), self.backlog.add(bytes)))))
+    }
+
+    /// Appends to the input. Returns false at the end of the call.
+    async fn read(&mut self) -> bool {
+        while self.frame.is_empty() {
+            // Releases the frame's charge before the call may wait for memory.
+            self.frame = Bytes::new();
+            let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else {
+                return false;
+            };
+            match frame.into_trailers() {
+                Ok(trailers) => self.status = Status::read(&trailers),
+                Err(frame) => self.frame = frame.into_data().unwrap_or_default(),
+            }
+        }
+        self.input.extend_from_slice(&self.frame.split_to(self.frame.len().min(PIECE_BYTES)));
+        true
     }
 }
 
 type Next = Pin<Box<dyn Future<Output = (Replies, Result<Option<Bytes>, Status>)>>>;
 
-/// The body of a stream: a line for each message, and one for an end that is none. The call goes on only while this is read.
+/// The body of a stream or of a large response. The call continues only while this is read.
 pub(super) struct Lines {
     first: Option<Bytes>,
     /// Nothing after the last line.
@@ -107,8 +124,10 @@ impl http_body::Body for Lines {
             && let Some(coming) = &mut self.next
         {
             let (replies, outcome) = ready!(coming.as_mut().poll(cx));
+            // An error gets a line of its own, also after half a message.
+            let newline = if replies.is_inside_message() { "\n" } else { "" };
             self.next = matches!(outcome, Ok(Some(_))).then(|| -> Next { Box::pin(next(replies)) });
-            line = outcome.unwrap_or_else(|status| Some(json::refusal(&status, true).into()));
+            line = outcome.unwrap_or_else(|status| Some(format!("{newline}{}", json::refusal(&status, true)).into()));
         }
         Poll::Ready(line.map(|line| Ok(Frame::data(line))))
     }

@@ -13,21 +13,23 @@ use prost_reflect::MessageDescriptor;
 
 use super::{aside, json};
 use crate::{
-    api::{Held, Readers, Room, Status},
+    api::{Readers, RequestCharge, Status},
     error::Code,
+    memory::{Backlog, Budget},
 };
 
 /// The requests of one call.
 ///
-/// A value that has come in part takes room of those requests that come in parts.
+/// A value is charged to the memory budget until it is converted.
 pub(super) struct Requests<B> {
     body: B,
     ended: bool,
     /// What has come and was not taken.
     read: BytesMut,
     scan: Scan,
-    held: Held,
-    room: Arc<Room>,
+    held: RequestCharge,
+    memory: Budget,
+    backlog: Backlog,
     /// The longest value that is read, in bytes.
     most: usize,
     of: MessageDescriptor,
@@ -35,15 +37,36 @@ pub(super) struct Requests<B> {
 }
 
 impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
-    pub(super) fn new(body: B, most: usize, room: &Arc<Room>, of: MessageDescriptor, readers: Arc<Readers>) -> Self {
-        let (room, held) = (Arc::clone(room), room.hold(0));
-        Self { body, ended: false, read: BytesMut::new(), scan: Scan::default(), held, room, most, of, readers }
+    pub(super) fn new(
+        body: B,
+        most: usize,
+        memory: Budget,
+        backlog: Backlog,
+        of: MessageDescriptor,
+        readers: Arc<Readers>,
+    ) -> Self {
+        let held = RequestCharge::new(&memory, &backlog);
+        Self {
+            body,
+            ended: false,
+            read: BytesMut::new(),
+            scan: Scan::default(),
+            held,
+            memory,
+            backlog,
+            most,
+            of,
+            readers,
+        }
     }
 
     /// The next message, framed; nothing once the body has ended.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let value = self.value().await?;
-        self.held = self.room.hold(self.read.len());
+        let _charge = std::mem::replace(&mut self.held, RequestCharge::new(&self.memory, &self.backlog)).complete();
+        if self.read.is_empty() {
+            self.read = BytesMut::new();
+        }
         let Some(value) = value else { return Ok(None) };
         let of = self.of.clone();
         aside(&self.readers, value.len(), move || json::read(&value, &of)).await?.map(Some)
@@ -61,8 +84,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
             if self.read.len() + data.len() > self.most {
                 return Err(self.too_long().await);
             }
-            self.room.check()?;
-            self.held.grow(data.len());
+            self.held.grow_to(self.read.len() + data.len())?;
+            self.backlog.record_transfer(data.len());
             self.read.extend_from_slice(&data);
         }
     }

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 
 use super::{Body, Readers, Requests, Routes, Status, http_status, is_path, json as mapping};
 use crate::{
-    api::{Room, framed},
+    api::framed,
     error::Code,
+    memory::{Backlog, Budget},
 };
 
 fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {
@@ -29,7 +30,7 @@ fn messages(path: &str, body: &[u8], most: usize) -> (Vec<Bytes>, Result<(), Sta
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let readers = Arc::clone(&READERS);
     let body = Body::whole(body.to_vec());
-    let mut requests = Requests::new(body, most, &Room::new(usize::MAX), types(path).0, readers);
+    let mut requests = Requests::new(body, most, Budget::unlimited(), Backlog::default(), types(path).0, readers);
     let mut messages = Vec::new();
     loop {
         match runtime.block_on(requests.next()) {
@@ -173,6 +174,8 @@ fn bodies_changed_at_random() {
         }
     }
     assert!(taken > 1000 && refused > 1000, "{taken} taken, {refused} refused");
+    let wide = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(200_000));
+    assert_eq!(read("/v3/kv/txn", &wide).unwrap_err().code, Code::ResourceExhausted);
     let deep = "{\"success\":[{\"request_txn\":".repeat(100_000);
     assert!(read("/v3/kv/txn", &deep).is_err());
 }

@@ -20,9 +20,15 @@ use tokio::{io::DuplexStream, sync::mpsc};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
-        Message, Utf8Bytes,
+        Message,
         handshake::server::create_response_with_body,
-        protocol::{Role, WebSocketConfig},
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                Frame as Fragment,
+                coding::{Data, OpCode},
+            },
+        },
     },
 };
 
@@ -105,7 +111,7 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
         tokio::select! {
             () = &mut call, if is_under_way => is_under_way = false,
             line = answered.recv() => match line {
-                Some(line) => if socket.send(Message::Text(line)).await.is_err() { return },
+                Some(line) => if socket.send(Message::Frame(line)).await.is_err() { return },
                 None => break,
             },
             message = socket.next(), if waits.is_none() => match message {
@@ -123,15 +129,23 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
     let _ = socket.close(None).await;
 }
 
-async fn call(gateway: &Gateway, head: &Parts, pieces: Pieces, answering: mpsc::Sender<Utf8Bytes>) {
+/// Sends each line of the response as one message, a large one in fragments.
+async fn call(gateway: &Gateway, head: &Parts, pieces: Pieces, answering: mpsc::Sender<Fragment>) {
     let mut body = gateway.answer(head, pieces).await.into_body();
+    let mut kind = Data::Text;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| http_body::Body::poll_frame(Pin::new(&mut body), cx)).await {
-        let Ok(line) = frame.into_data() else { continue };
-        let line = line.strip_suffix(b"\n").map_or(line.clone(), |whole| line.slice_ref(whole));
-        let line = Utf8Bytes::try_from(line).expect("JSON is text");
-        if answering.send(line).await.is_err() {
+        let Ok(piece) = frame.into_data() else { continue };
+        let ends_line = piece.ends_with(b"\n");
+        let is_final = ends_line || http_body::Body::is_end_stream(&body);
+        let fragment =
+            Fragment::message(piece.slice(..piece.len() - usize::from(ends_line)), OpCode::Data(kind), is_final);
+        kind = if is_final { Data::Text } else { Data::Continue };
+        if answering.send(fragment).await.is_err() {
             return;
         }
+    }
+    if kind == Data::Continue {
+        let _ = answering.send(Fragment::message(Bytes::new(), OpCode::Data(kind), true)).await;
     }
 }
 

@@ -267,6 +267,16 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
     text.single("conclave_store_disk_bytes", Kind::Gauge, help, handle.size().on_disk);
     let space = handle.space();
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
+    gauge(
+        "conclave_client_memory_bytes",
+        "Memory held for client requests, responses and watches.",
+        shared.memory.used() as u64,
+    );
+    gauge(
+        "conclave_client_memory_limit_bytes",
+        "Value of --max-client-memory-bytes in effect.",
+        shared.memory.total() as u64,
+    );
     gauge("conclave_disk_free_bytes", "Room on the file system of the data folder.", space.free);
     gauge("conclave_disk_scarce", "Whether there is too little room, so that growth is refused.", space.scarce.into());
     gauge("conclave_disk_total_bytes", "Size of the file system of the data folder.", space.total);

@@ -47,6 +47,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// What all runtimes share.
 pub struct Shared {
+    pub memory: crate::memory::Budget,
     pub certificates: Arc<Certificates>,
     pub methods: Vec<MethodLabels>,
     /// The calls of each runtime.

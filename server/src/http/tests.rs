@@ -29,6 +29,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let shared = Shared {
+            memory: crate::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: vec![MethodLabels { service: "s", name: "m", shape: "unary" }],
             calls: vec![Arc::new(Calls::new(1)), Arc::new(Calls::new(1))],
@@ -125,6 +126,7 @@ fn pages_and_names_from_elsewhere() {
         assert_eq!(ask(http, Method::OPTIONS, "a:1", "http://b", Face::Client).await, (200, any));
         let set = |text: &str| [text.to_owned()].into();
         let shared = Shared {
+            memory: crate::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: Vec::new(),
             calls: Vec::new(),

@@ -7,7 +7,7 @@ use conclave_proto::mvccpb::KeyValue;
 
 use super::{
     Change, Position,
-    past::Vanished,
+    past::{self, Vanished},
     value::{Record, corrupt, share},
 };
 use crate::{
@@ -32,6 +32,18 @@ pub struct FeedChunk {
 /// Like every read of the past it may come too late for history that a newer compaction let go, and then a gap is
 /// reported as `Err(Compacted)` too: use [`super::read_past`].
 pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) -> Result<FeedChunk, Error> {
+    feed_within(read, at, from, max_bytes, usize::MAX)
+}
+
+/// As [`feed`], but ends before a revision that takes more than `max_revision_bytes` of memory, even if that leaves the chunk
+/// empty. Read such a revision with [`changes_of`].
+pub fn feed_within(
+    read: &impl Read,
+    at: Position,
+    from: Revision,
+    max_bytes: usize,
+    max_revision_bytes: usize,
+) -> Result<FeedChunk, Error> {
     if from < at.compacted {
         return Err(Error::Compacted);
     }
@@ -41,7 +53,7 @@ pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) ->
         first = first.next();
     }
     let mut chunk = FeedChunk { changes: Vec::new(), next: first };
-    let mut bytes = 0;
+    let (mut bytes, mut revision_bytes) = (0, 0);
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
         if chunk.next <= revision {
             if let Some((_, whole)) = chunk.changes.last_mut() {
@@ -52,6 +64,13 @@ pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) ->
             }
             chunk.changes.push((revision, Vec::new()));
             chunk.next = revision.next();
+            revision_bytes = 0;
+        }
+        revision_bytes += size_of::<Change>() + encoded.len();
+        if revision_bytes > max_revision_bytes {
+            chunk.changes.pop();
+            chunk.next = revision;
+            return ControlFlow::Break(());
         }
         bytes += encoded.len();
         let holder = Bytes::copy_from_slice(encoded);
@@ -64,6 +83,40 @@ pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) ->
     }
     chunk.next = chunk.next.max(from);
     Ok(chunk)
+}
+
+/// Visits the changes of one revision as [`feed`] gives them, starting at `from`, which must exist. Returns the sub of the change
+/// that `visit` declined, or `None` at the end of the revision.
+///
+/// A compaction may overtake the read, so the caller must check the compacted revision afterwards.
+pub fn changes_of(
+    view: &super::ReadView,
+    revision: Revision,
+    from: Sub,
+    visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
+) -> Result<Option<Sub>, Error> {
+    let key = |revision, sub| Key::Log { revision, sub }.encode();
+    let mut log = view.view.scan(Family::Log, &key(revision, from), Some(&key(revision.next(), Sub(0))));
+    let mut sub = from;
+    while log.valid() && log.key() == key(revision, sub) {
+        let mut change =
+            change(revision, sub, &Bytes::copy_from_slice(log.value()), revision > view.position.compacted);
+        // If the revision changed the key twice, watchers get the version from before the revision.
+        if change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some()
+            && change.kv.create_revision != revision.0
+        {
+            past::walk_one(&view.view, &change.kv.key, Revision(revision.0 - 1), &mut |_, stored| {
+                change.prev = Some(stored.with_value(change.kv.key.clone(), Bytes::copy_from_slice(stored.value)));
+                ControlFlow::Continue(())
+            })?;
+        }
+        if visit(change).is_break() {
+            return Ok(Some(sub));
+        }
+        sub = sub.next();
+        log.next();
+    }
+    if log.valid() || sub == from { Err(Error::Compacted) } else { Ok(None) }
 }
 
 /// Asked only of the compacted revision, of which a compaction keeps the changes: so it has none only if it never had any.

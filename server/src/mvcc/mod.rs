@@ -74,10 +74,10 @@ mod tests;
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use exchange::{Adoption, Order, retell};
-pub use feed::{FeedChunk, feed};
+pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_kv, hash_published};
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
-pub use range::{Measured, get, measure, piece, range};
+pub use range::{Measured, Sink, get, measure, piece, piece_while, range, range_into};
 
 use crate::{
     engine::{View, fatal},

@@ -104,6 +104,30 @@ pub(super) fn walk_one(
     Ok(())
 }
 
+/// Counts the keys that `range` had at `revision` from its `current` count and the changes since. Each page of a list counts the
+/// rest of the range, so walking the keys instead would make the whole list quadratic.
+///
+/// Returns `None` if there are so many changes that the walk is cheaper, or if the log has a gap.
+pub(super) fn count_by_undoing(read: &impl Read, range: &KeyRange, revision: Revision, current: u64) -> Option<u64> {
+    /// A change costs as much as one key of the walk, and one more for each so many bytes.
+    const BYTES_PER_KEY: u64 = 4096;
+    let (mut keys, mut allowance, mut last) = (current.cast_signed(), current, revision);
+    let mut log = read.scan(Family::Log, &Key::Log { revision: revision.next(), sub: Sub(0) }.encode(), None);
+    while log.valid() {
+        allowance = allowance.checked_sub(1 + log.value().len() as u64 / BYTES_PER_KEY)?;
+        match Key::decode(Family::Log, log.key()) {
+            Ok(Key::Log { revision, .. }) if revision <= last.next() => last = revision,
+            _ => return None,
+        }
+        let change = Record::decode(log.value());
+        if range.contains(change.key) {
+            keys += i64::from(change.before.is_some()) - i64::from(change.new.is_some());
+        }
+        log.next();
+    }
+    u64::try_from(keys).ok().filter(|_| last > revision)
+}
+
 /// The superseded versions. Asked for keys in ascending order, it only ever moves forward.
 struct History<'r, R> {
     read: &'r R,

@@ -139,6 +139,12 @@ impl Query {
         }
     }
 
+    /// Whether the query has neither a sort nor revision bounds.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.sort.is_none() && !self.is_filtered()
+    }
+
     /// Whether a bound of revisions is set.
     pub(super) fn is_filtered(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create].iter().any(|bound| bound.0 != 0)

@@ -27,8 +27,37 @@ pub fn range(
     query: &Query,
     visit: &mut dyn FnMut(VersionRef<'_>),
 ) -> Result<Summary, Error> {
-    let at = Moment::of(at, query.revision)?;
-    at.range(read, query, visit).map_err(Error::from)
+    struct Unbounded<'v>(&'v mut dyn FnMut(VersionRef<'_>));
+    impl Sink for Unbounded<'_> {
+        fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+            self.0(version);
+            ControlFlow::Continue(())
+        }
+
+        fn reserve(&mut self, _: usize) -> ControlFlow<()> {
+            ControlFlow::Continue(())
+        }
+    }
+    Ok(range_into(read, at, query, &mut Unbounded(visit))?.expect("this sink never stops the read"))
+}
+
+/// Receives the result of a range, and stops the read when it has no more memory.
+pub trait Sink {
+    /// Takes the next version of the result.
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()>;
+
+    /// Allows a sort to hold `bytes` in all until the read ends.
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()>;
+}
+
+/// As [`range`], but returns `None` as soon as the sink stops the read.
+pub fn range_into(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    sink: &mut impl Sink,
+) -> Result<Option<Summary>, Error> {
+    Ok(Moment::of(at, query.revision)?.range(read, query, sink)?)
 }
 
 /// Visits the first keys of a range, ascending, up to the limit of `query`, whose order and bounds must be none. Gives
@@ -40,7 +69,20 @@ pub fn piece(
     query: &Query,
     visit: &mut dyn FnMut(VersionRef<'_>),
 ) -> Result<Option<Bytes>, Error> {
-    assert!(query.sort.is_none() && !query.is_filtered(), "pieces are made of a plain range");
+    piece_while(read, at, query, &mut |version| {
+        visit(version);
+        ControlFlow::Continue(())
+    })
+}
+
+/// As [`piece`], but also ends at a version that `visit` declines, and returns its key.
+pub fn piece_while(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    visit: &mut dyn FnMut(VersionRef<'_>) -> ControlFlow<()>,
+) -> Result<Option<Bytes>, Error> {
+    assert!(query.is_plain(), "pieces are made of a plain range");
     let (_, next) = Moment::of(at, query.revision)?.first(read, query, visit)?;
     Ok(next)
 }
@@ -108,8 +150,10 @@ impl Moment {
     }
 
     fn count(self, read: &impl Read, range: &KeyRange) -> Result<u64, Vanished> {
-        if let Self::Current = self {
-            return Ok(count::count(read, range));
+        let current = count::count(read, range);
+        let Self::Past(revision) = self else { return Ok(current) };
+        if let Some(keys) = past::count_by_undoing(read, range, revision, current) {
+            return Ok(keys);
         }
         let mut keys = 0;
         self.walk(read, range, &mut |_, _| {
@@ -119,102 +163,100 @@ impl Moment {
         Ok(keys)
     }
 
-    fn range(
-        self,
-        read: &impl Read,
-        query: &Query,
-        visit: &mut dyn FnMut(VersionRef<'_>),
-    ) -> Result<Summary, Vanished> {
+    fn range(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
         if query.count_only {
-            return Ok(summary(self.count(read, &query.range)?, false));
+            return Ok(Some(summary(self.count(read, &query.range)?, false)));
         }
         match query.sort {
-            Some(sort) if sort.after_limit && !query.is_filtered() => self.sorted_page(read, query, sort, visit),
-            None if !query.is_filtered() => self.page(read, query, visit),
-            sort => self.selection(read, query, sort, visit),
+            Some(sort) => self.sorted(read, query, sort, sink),
+            None if query.is_filtered() => self.filtered(read, query, sink),
+            None => self.page(read, query, sink),
         }
     }
 
     /// The first keys, and a count of the rest.
-    fn page(self, read: &impl Read, query: &Query, visit: &mut dyn FnMut(VersionRef<'_>)) -> Result<Summary, Vanished> {
-        match self.first(read, query, visit)? {
-            (seen, None) => Ok(summary(seen as u64, false)),
-            (seen, Some(next)) => {
-                let rest = self.count(read, &query.range.at_or_above(next))?;
-                Ok(summary(seen as u64 + rest, true))
-            }
+    fn page(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+        let (seen, next) = self.first(read, query, &mut |version| sink.push(version))?;
+        let more = next.is_some();
+        if more && (query.limit == 0 || seen < query.limit) {
+            return Ok(None);
         }
+        Ok(Some(summary(seen as u64 + self.count_from(read, query, next)?, more)))
     }
 
-    /// The first keys: walks no further than the limit. How many they are, and the key after them.
+    fn count_from(self, read: &impl Read, query: &Query, from: Option<Bytes>) -> Result<u64, Vanished> {
+        from.map_or(Ok(0), |from| self.count(read, &query.range.at_or_above(from)))
+    }
+
+    /// Visits keys until the limit is reached or one is declined. Returns their number and the key after them.
     fn first(
         self,
         read: &impl Read,
         query: &Query,
-        visit: &mut dyn FnMut(VersionRef<'_>),
+        visit: &mut (impl FnMut(VersionRef<'_>) -> ControlFlow<()> + ?Sized),
     ) -> Result<(usize, Option<Bytes>), Vanished> {
         let mut seen = 0;
         let mut next = None;
         self.walk(read, &query.range, &mut |key, stored| {
-            if seen == query.limit && query.limit > 0 {
+            if (seen == query.limit && query.limit > 0) || visit(shown(query, key, stored)).is_break() {
                 next = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
             seen += 1;
-            visit(shown(query, key, stored));
             ControlFlow::Continue(())
         })?;
         Ok((seen, next))
     }
 
-    /// etcd takes one key more than the limit, sorts what it has, and only then cuts to the limit.
-    fn sorted_page(
+    /// The first keys within the revision bounds, and a count of all keys.
+    fn filtered(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+        let (mut walked, mut taken, mut next, mut flow) = (0, 0, None, ControlFlow::Continue(()));
+        self.walk(read, &query.range, &mut |key, stored| {
+            if query.admits(stored.create, stored.modified) {
+                if taken == query.limit && query.limit > 0 {
+                    next = Some(Bytes::copy_from_slice(key));
+                    return ControlFlow::Break(());
+                }
+                taken += 1;
+                flow = sink.push(shown(query, key, stored));
+            }
+            walked += 1;
+            flow
+        })?;
+        let more = next.is_some();
+        let count = walked + self.count_from(read, query, next)?;
+        Ok(flow.is_continue().then(|| summary(count, more)))
+    }
+
+    /// The keys within the revision bounds, sorted, then cut to the limit.
+    fn sorted(
         self,
         read: &impl Read,
         query: &Query,
         sort: Sort,
-        visit: &mut dyn FnMut(VersionRef<'_>),
-    ) -> Result<Summary, Vanished> {
-        let one_more = Query { limit: query.limit.saturating_add(usize::from(query.limit > 0)), ..query.clone() };
-        let mut best = Best::new(query, Some(sort));
-        let mut taken = 0;
-        let mut next = None;
+        sink: &mut impl Sink,
+    ) -> Result<Option<Summary>, Vanished> {
+        // Without a sort order, etcd takes one key more than the limit and sorts only those.
+        let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
+        let mut best = Best::new(query, sort);
+        let (mut walked, mut next, mut flow) = (0, None, ControlFlow::Continue(()));
         self.walk(read, &query.range, &mut |key, stored| {
-            if taken == one_more.limit && one_more.limit > 0 {
+            if stops_early && walked > query.limit {
                 next = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
-            taken += 1;
-            best.offer(key, stored);
-            ControlFlow::Continue(())
-        })?;
-        let rest = match next {
-            None => 0,
-            Some(key) => self.count(read, &query.range.at_or_above(key))?,
-        };
-        let more = best.emit(visit);
-        Ok(summary(taken as u64 + rest, more))
-    }
-
-    /// Whatever lies within the bounds of revisions, sorted, then cut to the limit.
-    fn selection(
-        self,
-        read: &impl Read,
-        query: &Query,
-        sort: Option<Sort>,
-        visit: &mut dyn FnMut(VersionRef<'_>),
-    ) -> Result<Summary, Vanished> {
-        let mut best = Best::new(query, sort);
-        let mut walked = 0;
-        self.walk(read, &query.range, &mut |key, stored| {
             walked += 1;
             if query.admits(stored.create, stored.modified) {
                 best.offer(key, stored);
+                flow = sink.reserve(best.bytes());
             }
-            ControlFlow::Continue(())
+            flow
         })?;
-        let more = best.emit(visit);
-        Ok(summary(walked, more))
+        if flow.is_break() {
+            return Ok(None);
+        }
+        let count = walked as u64 + self.count_from(read, query, next)?;
+        Ok(best.emit(sink).continue_value().map(|more| summary(count, more)))
     }
 }
 

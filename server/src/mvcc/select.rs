@@ -1,8 +1,9 @@
 //! The best of what was found: sorting, and cutting to a limit, without holding what the limit leaves out.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, ops::ControlFlow};
 
 use super::{
+    Sink,
     query::{Query, Sort, SortTarget, VersionRef},
     value::Stored,
 };
@@ -12,7 +13,8 @@ use crate::types::{LeaseId, Revision};
 /// offered, so that "the oldest of these keys" costs no memory.
 pub(super) struct Best<'q> {
     query: &'q Query,
-    sort: Option<Sort>,
+    sort: Sort,
+    bytes: usize,
     offered: usize,
     rows: Vec<Row>,
 }
@@ -37,6 +39,11 @@ impl Row {
         Self { bytes, key_len: key.len(), create, modified, version, lease }
     }
 
+    /// Counts the row twice, for the spare capacity of the list and the sort's buffer.
+    fn size(&self) -> usize {
+        2 * size_of::<Self>() + self.bytes.len()
+    }
+
     fn key(&self) -> &[u8] {
         &self.bytes[..self.key_len]
     }
@@ -47,37 +54,33 @@ impl Row {
 }
 
 impl<'q> Best<'q> {
-    /// Rows beyond the limit that are held before the worst are thrown out: small limits should not sort all the time.
-    const SLACK: usize = 64;
+    /// Rows are discarded only once they take this much, so that a small limit does not cause a sort for every row.
+    const SLACK_BYTES: usize = 8 << 10;
 
-    pub(super) fn new(query: &'q Query, sort: Option<Sort>) -> Self {
-        Self { query, sort, offered: 0, rows: Vec::new() }
+    pub(super) fn new(query: &'q Query, sort: Sort) -> Self {
+        Self { query, sort, bytes: 0, offered: 0, rows: Vec::new() }
+    }
+
+    /// The memory that the rows take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn offer(&mut self, key: &[u8], stored: Stored<'_>) {
+        let (row, limit) = (Row::new(self.query, key, &stored), self.query.limit);
         self.offered += 1;
-        let limit = self.query.limit;
-        if limit == 0 {
-            self.rows.push(Row::new(self.query, key, &stored));
-            return;
-        }
-        if self.sort.is_none() {
-            // Offered in the order that is asked for: the first are the best.
-            if self.rows.len() < limit {
-                self.rows.push(Row::new(self.query, key, &stored));
-            }
-            return;
-        }
-        self.rows.push(Row::new(self.query, key, &stored));
-        if self.rows.len() >= limit.saturating_mul(2).saturating_add(Self::SLACK) {
+        self.bytes += row.size();
+        self.rows.push(row);
+        if limit > 0 && self.rows.len() >= limit.saturating_mul(2) && self.bytes >= Self::SLACK_BYTES {
             self.order();
             self.rows.truncate(limit);
+            self.bytes = self.rows.iter().map(Row::size).sum();
         }
     }
 
     /// Stable, and rows come ascending by key: what was thrown out can never have belonged to the answer.
     fn order(&mut self) {
-        let Some(sort) = self.sort else { return };
+        let sort = self.sort;
         self.rows.sort_by(|a, b| {
             let ascending = compare(sort.target, a, b);
             if sort.descending { ascending.reverse() } else { ascending }
@@ -85,20 +88,20 @@ impl<'q> Best<'q> {
     }
 
     /// Visits the answer; says whether the limit left something out.
-    pub(super) fn emit(mut self, visit: &mut dyn FnMut(VersionRef<'_>)) -> bool {
+    pub(super) fn emit(mut self, sink: &mut impl Sink) -> ControlFlow<(), bool> {
         self.order();
         let limit = if self.query.limit == 0 { usize::MAX } else { self.query.limit };
-        for row in self.rows.iter().take(limit) {
-            visit(VersionRef {
+        for row in self.rows.into_iter().take(limit) {
+            sink.push(VersionRef {
                 key: row.key(),
                 create: row.create,
                 modified: row.modified,
                 version: row.version,
                 lease: if self.query.shows_leases() { row.lease } else { LeaseId::NONE },
                 value: if self.query.keys_only { &[] } else { row.value() },
-            });
+            })?;
         }
-        self.offered > limit
+        ControlFlow::Continue(self.offered > limit)
     }
 }
 

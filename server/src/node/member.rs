@@ -137,6 +137,7 @@ fn hub_options(config: &NodeConfig, identity: Identity) -> HubOptions {
     HubOptions {
         progress_interval_ms: config.watch_progress_interval_ms,
         max_watchers: config.max_watchers,
+        memory: config.memory.clone(),
         catch_up_bytes: defaults.catch_up_bytes.min(config.host.watch_buffer_bytes),
         ring_bytes: defaults.ring_bytes.min(config.host.watch_buffer_bytes),
         ..defaults

@@ -37,6 +37,7 @@ use super::{
 use crate::{
     engine::{Engine, EngineOptions},
     members::{self, Member},
+    memory::Budget,
     mutants::{self, Mutant},
     state::State,
     types::{ClusterId, LogIndex, MemberId},
@@ -97,6 +98,8 @@ pub struct NodeConfig {
     pub care: Care,
     pub watch_progress_interval_ms: u64,
     pub max_watchers: MaxWatchers,
+    /// The memory budget of all clients.
+    pub memory: Budget,
     pub heartbeat_ms: u64,
     pub election_ms: u64,
     pub max_request_bytes: usize,
@@ -140,6 +143,7 @@ impl NodeConfig {
             care: Care { scrub: Duration::ZERO, heals: false },
             watch_progress_interval_ms: 600_000,
             max_watchers: MaxWatchers::USUAL,
+            memory: Budget::unlimited(),
             heartbeat_ms: 100,
             election_ms: 1_000,
             max_request_bytes: 1_572_864,

@@ -108,11 +108,21 @@ impl Proxy {
         if path == feeds::PATH {
             let (parts, body) = request.into_parts();
             let (feeds, namespace) = (Rc::clone(&self.feeds), self.namespace.clone());
-            return api::stream(Body::other(Watching::new(feeds, namespace, Who::of(&parts.headers), body)));
+            return api::stream(Body::other(Watching::new(
+                feeds,
+                namespace,
+                Who::of(&parts.headers),
+                body,
+                api::encoding(&parts.headers),
+            )));
         }
         if path == renewals::PATH {
             let (parts, body) = request.into_parts();
-            return api::stream(Body::other(Renewing::new(body, self.renewals.line(&Who::of(&parts.headers)))));
+            return api::stream(Body::other(Renewing::new(
+                body,
+                api::encoding(&parts.headers),
+                self.renewals.line(&Who::of(&parts.headers)),
+            )));
         }
         if path == MEMBER_LIST && !self.options.advertised.is_empty() {
             return answer(self.members().await);
@@ -134,7 +144,7 @@ impl Proxy {
     }
 
     async fn look_into(&self, parts: &Parts, body: Incoming, seen: &Seen) -> Result<Bytes, Status> {
-        let encoding = parts.headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let encoding = api::encoding(&parts.headers);
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, false);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();

@@ -135,8 +135,8 @@ pub(super) struct Renewing {
 }
 
 impl Renewing {
-    pub(super) fn new(body: Incoming, line: Rc<Line>) -> Self {
-        let messages = Messages::new(body, MOST_BYTES, None, true);
+    pub(super) fn new(body: Incoming, encoding: Option<String>, line: Rc<Line>) -> Self {
+        let messages = Messages::new(body, MOST_BYTES, encoding, true);
         Self { messages, line, waits: FuturesUnordered::new(), listening: true, over: false }
     }
 

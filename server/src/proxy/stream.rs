@@ -64,14 +64,14 @@ impl Stream {
 
     /// False: there is no room, or something waits for room.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
-        self.owed.borrow().is_empty() && self.outbox.push(Frame { watch_id, body })
+        self.owed.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body))
     }
 
     /// An answer, which is never left out.
     pub(super) fn say(&self, watch_id: i64, response: &pb::WatchResponse) {
         let body = Bytes::from(response.encode_to_vec());
         if !self.push(watch_id, body.clone()) {
-            self.owed.borrow_mut().push_back(Frame { watch_id, body });
+            self.owed.borrow_mut().push_back(Frame::new(watch_id, body));
         }
     }
 
@@ -156,9 +156,15 @@ pub(super) struct Watching {
 }
 
 impl Watching {
-    pub(super) fn new(feeds: Rc<Feeds>, namespace: Namespace, who: Who, body: Incoming) -> Self {
+    pub(super) fn new(
+        feeds: Rc<Feeds>,
+        namespace: Namespace,
+        who: Who,
+        body: Incoming,
+        encoding: Option<String>,
+    ) -> Self {
         let stream = Rc::new(Stream::new());
-        let messages = Messages::new(body, MOST_BYTES, None, true);
+        let messages = Messages::new(body, MOST_BYTES, encoding, true);
         Self { feeds, namespace, stream, who, messages, frames: Vec::new(), next_id: 0, listening: true, over: false }
     }
 

@@ -108,6 +108,7 @@ impl Service {
         match (&self.api, &self.gateway) {
             (Some(api), _) if for_grpc(&request) => Rc::clone(api).call(request, Some(appetite)).await,
             (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
+                request.extensions_mut().insert(appetite.backlog().clone());
                 let (parts, body) = request.into_parts();
                 Box::pin(self.http.access().give(&parts, gateway.call(&parts, body))).await
             }

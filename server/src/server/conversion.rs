@@ -87,7 +87,8 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
         return join(config, &etcd);
     }
     tracing::info!("converting the etcd data directory");
-    let converted = etcd.convert(&node_config(config).engine, config.log_dir.as_deref(), &mut progress());
+    let engine = node_config(config, &crate::memory::Budget::unlimited()).engine;
+    let converted = etcd.convert(&engine, config.log_dir.as_deref(), &mut progress());
     let wal_entries = converted.map_err(|error| error.to_string())?;
     tracing::info!(wal_entries, "converted the etcd data directory");
     Ok(())

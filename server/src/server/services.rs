@@ -4,11 +4,12 @@ use std::{rc::Rc, sync::Arc};
 
 use super::{connection::Service, logging, thread_failed, worker::MakeService};
 use crate::{
-    api::{Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Room, Rooms, Shares, Signals, seats},
+    api::{Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Shares, Signals, seats},
     config::{self, AuditConfig, Config, Endpoint, RaftLogConfig},
     engine::EngineOptions,
     gateway::{Gateway, Routes},
     http::{Access, Checks, Face, Http, MethodLabels, Shared},
+    memory::{Budget, Pool},
     metrics::{Audited, Calls, Checked},
     node::{self, Care, Elections, HistoryPace, InitialMember, KeepLog, Mode, NodeConfig},
     tls::Certificates,
@@ -17,8 +18,16 @@ use crate::{
     watch::MaxWatchers,
 };
 
+/// Creates the memory budget that the node and the services share.
+pub(super) fn memory_budget(config: &Config) -> Budget {
+    let total =
+        config.limits.client_memory_bytes.unwrap_or_else(|| crate::memory::default_budget(config.block_cache_bytes));
+    tracing::info!(max_client_memory_bytes = total, "set the memory budget for clients");
+    Budget::new(total, config.limits.incomplete_bytes, config.limits.reply_bytes)
+}
+
 /// What the node is told of the configuration.
-pub(super) fn node_config(config: &Config) -> NodeConfig {
+pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
     let texts = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
     let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
     NodeConfig {
@@ -45,6 +54,7 @@ pub(super) fn node_config(config: &Config) -> NodeConfig {
         history_pace: HistoryPace { batch: config.compaction.batch, rest_ms: milliseconds(config.compaction.rest) },
         care: Care { scrub: config.checks.scrub, heals: config.checks.heals },
         watch_progress_interval_ms: milliseconds(config.watch_progress_interval),
+        memory: memory.clone(),
         max_watchers: MaxWatchers {
             in_all: config.limits.watchers,
             per_connection: config.limits.watchers_per_connection,
@@ -52,7 +62,7 @@ pub(super) fn node_config(config: &Config) -> NodeConfig {
         heartbeat_ms: milliseconds(config.heartbeat),
         election_ms: milliseconds(config.election_timeout),
         max_request_bytes: config.max_request_bytes,
-        max_reply_bytes: config.limits.reply_bytes,
+        max_reply_bytes: memory.largest(Pool::Replies),
         max_writes: config.limits.writes,
         // A quota below none is none.
         quota_bytes: u64::try_from(config.quota_bytes).ok(),
@@ -121,6 +131,7 @@ impl Services {
     /// For `threads` workers that serve clients.
     pub(super) fn new(
         config: &Config,
+        memory: Budget,
         threads: usize,
         signals: Signals,
         certificates: Arc<Certificates>,
@@ -134,6 +145,7 @@ impl Services {
             shape: method.shape().label(),
         };
         let http = Shared {
+            memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
             calls: calls.iter().chain([&apart]).cloned().collect(),
             quota_bytes: config.quota_bytes,
@@ -161,17 +173,13 @@ impl Services {
         let passwords = Passwords::start(config.bcrypt_cost, config.limits.password_threads);
         let passwords = Arc::new(passwords.map_err(thread_failed)?);
         let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
-        let rooms = Rooms {
-            replies: Room::new(config.limits.reply_bytes),
-            requests: Room::new(config.limits.incomplete_bytes),
-        };
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let audit = http.audited.as_ref().zip(config.log.audit.as_ref());
         let audit = audit.map(|(counts, config)| start_audit(config, counts)).transpose()?;
         let common = Common {
             limits,
             readers,
-            rooms,
+            memory,
             passwords,
             data_dir: config.data_dir.clone(),
             shares: Arc::new(Shares::new(config.limits.requests_per_user)),

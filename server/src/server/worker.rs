@@ -19,7 +19,8 @@ use tokio::{
 
 use super::connection::{Ending, Service, Settings, Wire};
 use crate::{
-    api::Appetite,
+    api::{self, Appetite},
+    gateway::Gateway,
     node::{Handle, Node},
     places::{Place, Places},
 };
@@ -109,8 +110,19 @@ async fn work(
         connections.spawn_local(async move {
             let _place = place;
             let (origin, appetite) = (service.origin(&wire), Appetite::default());
+            let mut stalled = JoinSet::new();
+            if let Some(memory) =
+                service.api.as_ref().map(|api| api.memory()).or(service.gateway.as_ref().map(Gateway::memory))
+            {
+                stalled.spawn_local(api::stalled(appetite.backlog().clone(), memory.clone()));
+            }
             let call = move |request| Rc::clone(&service).call(request, origin, appetite.clone());
-            if let Err(error) = wire.serve(call, settings, ending).await {
+            let ended = tokio::select! {
+                biased;
+                ended = wire.serve(call, settings, ending) => ended,
+                Some(_) = stalled.join_next() => Ok(()),
+            };
+            if let Err(error) = ended {
                 // What clients and networks do to connections is nothing to act upon.
                 tracing::debug!(%error, "connection ended");
             }

@@ -3,6 +3,8 @@
 //! They grow with the data, not with the request. So only the member that the client waits on collects them, and only up
 //! to its own limit. That limit decides the response and never the effect of a write, which is the same on all members.
 
+use std::ops::ControlFlow;
+
 use conclave_proto::{conclave::raft::v1::RequestId, etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::query::{header, key_value, query};
@@ -10,7 +12,7 @@ use crate::{
     engine::Read,
     error::Error,
     mutants::{self, Mutant},
-    mvcc::{self, Position},
+    mvcc::{self, Position, Sink, Summary, VersionRef},
     types::MemberId,
 };
 
@@ -63,6 +65,31 @@ pub(super) struct ReplyBudget {
     timed_out: bool,
 }
 
+/// Collects one range, and stops the read or its sort when the budget is exhausted.
+struct Collector<'b> {
+    budget: &'b mut ReplyBudget,
+    kvs: Vec<KeyValue>,
+}
+
+impl Sink for Collector<'_> {
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+        if !self.budget.charge(version.key.len() + version.value.len()) {
+            return ControlFlow::Break(());
+        }
+        self.kvs.push(key_value(version));
+        ControlFlow::Continue(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
+        // A sort frees its rows as it returns them, so it is charged only to mark the budget as exhausted.
+        if bytes <= self.budget.max_bytes.max(MIN_BYTES) {
+            return ControlFlow::Continue(());
+        }
+        self.budget.charge(bytes);
+        ControlFlow::Break(())
+    }
+}
+
 impl ReplyBudget {
     /// A budget without a time limit.
     pub(super) fn new(max_bytes: usize) -> Self {
@@ -87,14 +114,14 @@ impl ReplyBudget {
         if self.timed_out || self.used > self.max_bytes {
             return Ok(None);
         }
-        let mut kvs = Vec::new();
-        let summary = mvcc::range(read, at, &query(r)?, &mut |version| {
-            if self.charge(version.key.len() + version.value.len()) {
-                kvs.push(key_value(version));
-            }
-        })?;
-        let reply = pb::RangeResponse { header: header(at.revision), kvs, more: summary.more, count: summary.count };
-        Ok((self.used <= self.max_bytes).then_some(reply))
+        let mut sink = Collector { budget: self, kvs: Vec::new() };
+        let summary = mvcc::range_into(read, at, &query(r)?, &mut sink)?;
+        Ok(summary.map(|Summary { count, more }| pb::RangeResponse {
+            header: header(at.revision),
+            kvs: sink.kvs,
+            more,
+            count,
+        }))
     }
 
     /// The bytes that the response to a write holds, or the error that replaces it.

@@ -35,6 +35,12 @@ const DELETE: u8 = 1;
 /// The most that a watch id adds to a message: a tag and a varint of 64 bits.
 const MAX_WATCH_ID: usize = 11;
 
+/// The most that a response holds beside its events: the watch ID, a header of four numbers and the fragment flag.
+pub(super) const MAX_ENVELOPE_BYTES: usize = MAX_WATCH_ID + 46 + MORE_FRAGMENTS.len();
+
+/// The encoded field `fragment: true`.
+pub(super) const MORE_FRAGMENTS: [u8; 2] = [RESPONSE_FRAGMENT, 1];
+
 /// Who speaks: what all headers of this member have in common.
 #[derive(Clone, Debug)]
 pub(super) struct Encoder {
@@ -104,7 +110,7 @@ impl Encoder {
     pub(super) fn events(&self, revision: Revision, events: &[&Change], how: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());
-        let total: usize = events.iter().map(|change| 1 + delimited_len(event_len(change, how))).sum();
+        let total: usize = events.iter().map(|change| field_len(change, how)).sum();
         let whole = header_len + total + MAX_WATCH_ID;
         if !how.fragment || whole < self.max_fragment_bytes || events.len() < 2 {
             return vec![body(&header, header_len + total, events, how, false)];
@@ -116,7 +122,7 @@ impl Encoder {
             let mut len = header_len + MAX_WATCH_ID + 2;
             let mut count = 0;
             for change in rest {
-                let event = 1 + delimited_len(event_len(change, how));
+                let event = field_len(change, how);
                 if count > 0 && len + event >= self.max_fragment_bytes {
                     break;
                 }
@@ -156,12 +162,10 @@ fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], how: Shape
     encode_varint(header.encoded_len() as u64, &mut out);
     header.encode_raw(&mut out);
     for change in events {
-        out.put_u8(RESPONSE_EVENTS);
-        encode_varint(event_len(change, how) as u64, &mut out);
-        write_event(change, how, &mut out);
+        write_field(change, how, &mut out);
     }
     if more {
-        out.put_slice(&[RESPONSE_FRAGMENT, 1]);
+        out.put_slice(&MORE_FRAGMENTS);
     }
     out.freeze()
 }
@@ -176,7 +180,15 @@ fn event_len(change: &Change, how: Shape) -> usize {
     kind + 1 + delimited_len(how.of(&change.kv).encoded_len()) + prev
 }
 
-fn write_event(change: &Change, how: Shape, out: &mut BytesMut) {
+/// The number of bytes that [`write_field`] writes.
+pub(super) fn field_len(change: &Change, how: Shape) -> usize {
+    1 + delimited_len(event_len(change, how))
+}
+
+/// Writes one element of `WatchResponse.events`.
+pub(super) fn write_field(change: &Change, how: Shape, out: &mut BytesMut) {
+    out.put_u8(RESPONSE_EVENTS);
+    encode_varint(event_len(change, how) as u64, out);
     if change.kind == Kind::Delete {
         out.put_slice(&[EVENT_TYPE, DELETE]);
     }

@@ -56,6 +56,8 @@ pub(super) struct Members {
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) wish: Wish,
+    /// Unlike a `GroupId`, this is never reused.
+    pub(super) serial: u64,
     /// Watchers in any state; without one the group goes.
     watchers: usize,
     pub(super) synced: BTreeMap<StreamId, Members>,
@@ -73,6 +75,7 @@ pub(super) struct Groups {
     keys: HashMap<Bytes, Vec<GroupId>>,
     ranges: IntervalMap<Vec<GroupId>>,
     synced: usize,
+    created: u64,
 }
 
 impl Groups {
@@ -90,7 +93,8 @@ impl Groups {
             }
         }
         let ranges = wish.ranges.clone();
-        let group = Group { wish, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
+        self.created += 1;
+        let group = Group { wish, serial: self.created, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
         let id = match self.free.pop() {
             Some(id) => {
                 self.slab[id] = Some(group);

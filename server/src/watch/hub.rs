@@ -14,9 +14,11 @@ use super::{
     progress,
     ring::Ring,
     stream::{Flow, Stream, Watcher},
+    wide::WideRevisions,
 };
 use crate::{
     error::Error,
+    memory::Budget,
     mutants::{self, Mutant},
     mvcc::{KeyRange, ReadView},
     types::{ClusterId, MemberId, Revision, Term},
@@ -44,8 +46,11 @@ pub struct HubOptions {
     pub progress_interval_ms: u64,
     /// Responses that may be fragmented stay below this (etcd: the request limit and 512 KiB).
     pub max_fragment_bytes: usize,
-    /// History read in one piece for lagging watchers; a single longer revision is still read whole.
+    /// History read in one piece for lagging watchers.
     pub catch_up_bytes: usize,
+    /// Catch-up reads a revision whole up to this size, and scans a larger one in slices.
+    pub max_revision_bytes: usize,
+    pub memory: Budget,
     /// Newest changes kept in memory.
     pub ring_bytes: usize,
     pub max_watchers: MaxWatchers,
@@ -77,6 +82,9 @@ impl HubOptions {
             max_fragment_bytes: 2 << 20,
             // About 1,000 changes of 256 B, or 1 ms: synced watchers wait no longer for their events.
             catch_up_bytes: 256 << 10,
+            // The largest put of the default limits, with the value that it replaced.
+            max_revision_bytes: 4 << 20,
+            memory: Budget::unlimited(),
             // A second of 20,000 puts of 256 B.
             ring_bytes: 8 << 20,
             max_watchers: MaxWatchers::USUAL,
@@ -100,6 +108,7 @@ pub struct Hub {
     /// Streams by when progress is due.
     pub(super) ticks: BTreeSet<(u64, StreamId)>,
     pub(super) ring: Ring,
+    pub(super) wide: WideRevisions,
     /// Outboxes that got frames and whose tasks are still to be woken.
     pub(super) owed: Vec<Arc<Outbox>>,
     pub(super) stats: Arc<HubStats>,
@@ -128,6 +137,7 @@ impl Hub {
             future: BTreeSet::new(),
             ticks: BTreeSet::new(),
             ring: Ring::new(options.ring_bytes),
+            wide: WideRevisions::default(),
             owed: Vec::new(),
             stats: Arc::default(),
             touched: Vec::new(),
@@ -160,7 +170,8 @@ impl Hub {
     /// `view` must give a view at least as new as everything in the inbox: apply makes its view known before it
     /// publishes. `now_ms` comes from a clock that never goes back.
     pub fn step(&mut self, inbox: &Inbox, view: &dyn Fn() -> Arc<ReadView>, now_ms: u64) -> bool {
-        self.step_over(inbox, &|| Past::of(view()), now_ms)
+        let max_revision_bytes = self.options.max_revision_bytes;
+        self.step_over(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
     }
 
     /// As `step`, over any history.
@@ -181,6 +192,9 @@ impl Hub {
         if !self.behind.is_empty() {
             self.catch_up(past);
             self.wake();
+        }
+        if self.lagging == 0 {
+            self.wide = WideRevisions::default();
         }
         if self.watchers == 0 {
             self.ring.clear();
@@ -228,7 +242,7 @@ impl Hub {
             return self.refuse(id, DUPLICATE_ID);
         };
         // The answer first: nothing may come for a watcher that its client does not know yet.
-        self.answer(id, Frame { watch_id, body: self.encoder.created(self.revision) });
+        self.answer(id, Frame::new(watch_id, self.encoder.created(self.revision)));
         let Some(stream) = self.streams.get_mut(&id) else { return };
         self.watchers += 1;
         stream.outbox.crowd().join();
@@ -280,13 +294,13 @@ impl Hub {
 
     /// No watcher comes of this request. Clients know such an answer by its id, -1.
     fn refuse(&mut self, stream: StreamId, reason: &str) {
-        self.answer(stream, Frame { watch_id: -1, body: self.encoder.refused(self.revision, reason) });
+        self.answer(stream, Frame::new(-1, self.encoder.refused(self.revision, reason)));
     }
 
     /// An id that is not in use is passed over in silence, as in etcd.
     fn cancel(&mut self, id: StreamId, watch_id: i64) {
         if self.remove(id, watch_id) {
-            self.answer(id, Frame { watch_id, body: self.encoder.canceled(self.revision) });
+            self.answer(id, Frame::new(watch_id, self.encoder.canceled(self.revision)));
         }
     }
 
@@ -332,7 +346,8 @@ impl Hub {
 
     fn close(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(&id) else { return };
-        let ids: Vec<i64> = stream.watchers.keys().copied().collect();
+        // Highest first, so that no removal shifts the rest of a group's list.
+        let ids: Vec<i64> = stream.watchers.keys().rev().copied().collect();
         for watch_id in ids {
             self.remove(id, watch_id);
         }
@@ -347,8 +362,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         match &mut stream.flow {
             Flow::Free => {
-                let offered =
-                    stream.outbox.offer_all(std::iter::once(frame.watch_id), std::slice::from_ref(&frame.body));
+                let offered = stream.outbox.offer(frame.clone());
                 if offered.owe_wake {
                     self.owed.push(stream.outbox.clone());
                 }
@@ -383,7 +397,7 @@ impl Hub {
         self.owed.push(stream.outbox.clone());
         let Flow::Held { back } = &mut stream.flow else { return };
         while let Some(frame) = back.front() {
-            let offered = stream.outbox.offer_all(std::iter::once(frame.watch_id), std::slice::from_ref(&frame.body));
+            let offered = stream.outbox.offer(frame.clone());
             if offered.owe_wake {
                 self.owed.push(stream.outbox.clone());
             }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
     sync::Arc,
 };
 
@@ -9,14 +10,15 @@ use super::{
     Frame, StreamId,
     groups::{GroupId, Member},
     hub::Hub,
+    response::Response,
     ring::Run,
     stream::Watcher,
 };
 use crate::{
     error::Error,
     mutants::{self, Mutant},
-    mvcc::{Change, FeedChunk, Position, ReadView, feed},
-    types::Revision,
+    mvcc::{Change, FeedChunk, Position, ReadView, changes_of, feed_within},
+    types::{Revision, Sub},
 };
 
 /// Watchers served, or ended, in one step: bounds the time until the next look at what was published. 4,096 frames cost
@@ -31,18 +33,29 @@ const PIECES_PER_STEP: usize = 4;
 pub(super) struct Past {
     pub(super) position: Position,
     pub(super) feed: Feed,
+    pub(super) changes: Changes,
 }
 
 pub(super) type Feed = Box<dyn Fn(Revision, usize) -> Result<FeedChunk, Error>>;
 
+/// Reads a part of one revision, as [`changes_of`] does.
+pub(super) type Changes =
+    Box<dyn Fn(Revision, Sub, &mut dyn FnMut(Change) -> ControlFlow<()>) -> Result<Option<Sub>, Error>>;
+
 impl Past {
-    pub(super) fn of(view: Arc<ReadView>) -> Self {
-        let position = view.position;
-        Self { position, feed: Box::new(move |from, max_bytes| feed(&view.view, position, from, max_bytes)) }
+    pub(super) fn of(view: Arc<ReadView>, max_revision_bytes: usize) -> Self {
+        let (position, same) = (view.position, Arc::clone(&view));
+        Self {
+            position,
+            feed: Box::new(move |from, max_bytes| {
+                feed_within(&view.view, position, from, max_bytes, max_revision_bytes)
+            }),
+            changes: Box::new(move |revision, from, visit| changes_of(&same, revision, from, visit)),
+        }
     }
 }
 
-/// Whole revisions from `from` up to, but not with, `end`.
+/// Whole revisions from `from` up to, but not with, `end`. Empty if the first one is too large to be read whole.
 struct Piece {
     runs: Vec<Run>,
     end: Revision,
@@ -58,11 +71,15 @@ impl Hub {
         assert!(now.position.revision >= self.revision, "apply makes a view known before it publishes");
         self.end_compacted(now.position.compacted);
         let Some((from, ..)) = self.behind.first().copied() else { return };
-        if from < now.position.compacted {
+        let compacted = now.position.compacted;
+        if from < compacted || self.serve_scanned(from, compacted) || self.continue_scan(&now, past) {
             return;
         }
         let Some(piece) = self.read(from, &now, past) else { return };
         self.stats.add_catch_up_chunk();
+        if piece.end == from {
+            return self.begin_scan(from, compacted);
+        }
         let served = self.choose(piece.end);
         self.serve(&piece, served);
     }
@@ -76,7 +93,7 @@ impl Hub {
             };
             self.end(stream, watch_id);
             self.stats.add_compacted();
-            self.answer(stream, Frame { watch_id, body: self.encoder.compacted(compacted) });
+            self.answer(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
         }
     }
 
@@ -100,13 +117,12 @@ impl Hub {
         };
         // The store may be ahead of what was published here: that comes with its own publish.
         let end = chunk.next.min(self.revision.next());
-        assert!(end > from, "the store holds everything up to the hub's revision");
         let runs = chunk.changes.into_iter().filter(|(revision, _)| *revision < end);
         Some(Piece { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
     /// The watchers whose next revision lies before `end`.
-    fn choose(&self, end: Revision) -> Served {
+    pub(super) fn choose(&self, end: Revision) -> Served {
         let mut served = Served::new();
         for (next, id, watch_id) in self.behind.range(..(end, StreamId(0), i64::MIN)).take(WATCHERS_PER_STEP) {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
@@ -134,20 +150,22 @@ impl Hub {
             if budget == 0 {
                 break;
             }
+            // A stream that filled up during this step takes nothing more.
+            if !watchers.iter().any(|(stream, _)| self.streams[stream].is_free())
+                && !self.groups.group(id).hits.is_empty()
+            {
+                continue;
+            }
             let group = self.groups.group(id);
             let hits = group.hits.iter().map(|hit| changes[*hit as usize]);
             let events: Vec<&Change> = hits
                 .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
                 .map(|(_, change)| change)
                 .collect();
-            let bodies = if events.is_empty() {
-                Vec::new()
-            } else {
-                self.encoder.events(self.revision, &events, group.wish.shape)
-            };
-            budget = budget.saturating_sub(bodies.iter().map(bytes::Bytes::len).sum());
+            let response = self.response(&events, &group.wish);
+            budget = budget.saturating_sub(response.bodies.iter().map(bytes::Bytes::len).sum());
             for (stream, watch_id) in watchers {
-                self.advance(stream, watch_id, piece.end, &bodies, events.len());
+                self.advance(stream, watch_id, piece.end, &response);
             }
         }
 
@@ -155,24 +173,24 @@ impl Hub {
         self.touched = touched;
     }
 
-    /// Hands a watcher all of `bodies`, or, if its stream does not take them, leaves it where it is.
-    fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, bodies: &[bytes::Bytes], events: usize) {
+    /// Hands a watcher the whole response, or, if its stream does not take it, leaves it where it is.
+    pub(super) fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, response: &Response) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let Some(&Watcher::Lagging { group, next, told }) = stream.watchers.get(&watch_id) else {
             panic!("a watcher that was chosen is lagging");
         };
-        if !bodies.is_empty() {
-            let offered = stream.outbox.offer_all(std::iter::once(watch_id), bodies);
+        if response.events > 0 {
+            let offered = stream.outbox.offer_events(std::iter::once(watch_id), response);
             if offered.owe_wake {
                 self.owed.push(stream.outbox.clone());
             }
             if offered.served == 0 {
                 return self.hold(id, [].into());
             }
-            self.stats.add_events(events);
+            self.stats.add_events(response.events);
         }
         self.behind.remove(&(next, id, watch_id));
-        let member = Member { watch_id, told: told || !bodies.is_empty() };
+        let member = Member { watch_id, told: told || response.events > 0 };
         if end > self.revision {
             self.settle(id, group, member);
         } else {

@@ -15,7 +15,7 @@
 //!   state the moment a frame does not fit (`Hub::tell_group`). Held by the model test, which knows what each is owed.
 //! - *A lagging watcher has no gap.* `next` is the first revision not told, advances only over a whole piece that was
 //!   accepted, and pieces start at or below it (`Hub::advance`, asserts in `Hub::read` and `Ring::push`; model test).
-//! - *A revision is whole.* All bodies of one response are accepted or none is (`Outbox::offer_all`); only watchers that
+//! - *A revision is whole.* All bodies of one response are accepted or none is (`Outbox::offer_events`); only watchers that
 //!   asked for fragments get more than one body.
 //! - *The answer comes first.* `created` is made before the watcher exists, and while anything waits for a held stream
 //!   nothing passes it (`Hub::answer`; the outbox itself refuses while held). Script `held_answers`.
@@ -23,7 +23,8 @@
 //!   watchers (`progress`). A watcher that starts in the future gets none. Script `progress`.
 //! - *Nothing is unbounded.* Inbox: a number of requests and of bytes. Outbox: bytes. Answers for a held stream: a
 //!   number, then the stream is closed. Watchers: a number for each stream and for the member. Ring: bytes. One step: a
-//!   number of arrivals, and one piece of history for a number of watchers.
+//!   number of arrivals, and one piece of history for a number of watchers. All outboxes together: the memory budget. Events that
+//!   do not fit it, and those of a very large revision (`wide`), stay in the store until they are sent ([`StoredEvents`]).
 //!
 //! # Life of a watcher
 //!
@@ -63,8 +64,11 @@ mod stream;
 mod hub;
 mod lagging;
 mod progress;
+mod response;
 mod ring;
+mod stored;
 mod synced;
+mod wide;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -82,6 +86,7 @@ pub use hub::{Hub, HubOptions, MaxWatchers};
 pub use inbox::Inbox;
 pub use outbox::{Crowd, Frame, Outbox, Taken};
 pub use stats::HubStats;
+pub use stored::{EventCursor, StoredEvents};
 
 /// One Watch stream of one client; numbered by the inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,13 +11,19 @@ use std::{
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
+use super::{StoredEvents, response::Response};
+use crate::memory::{Backlog, Budget, Charge, Pending, Pool};
+
+/// An outbox is charged in steps of this size, so that most events do not touch the budget.
+const CHARGE_STEP_BYTES: usize = 16 << 10;
+
 /// Tag of `WatchResponse.watch_id`: field 2, a varint.
 const WATCH_ID_TAG: u8 = 0x10;
 
 /// What a frame costs beside its body: the entry in the queue and the prefix that the stream puts before the message.
-const FRAME_OVERHEAD: usize = size_of::<Frame>() + 16;
+const FRAME_OVERHEAD: usize = size_of::<Frame>() + 8;
 
-/// Room for frames that an idle outbox keeps: 40 KiB, and there may be 10,000 streams.
+/// Room for frames that an idle outbox keeps: 48 KiB, and there may be 10,000 streams.
 const FRAMES_KEPT: usize = 1024;
 
 /// One WatchResponse but for its watch id: `body` is the encoded rest, shared between watchers.
@@ -28,10 +34,17 @@ const FRAMES_KEPT: usize = 1024;
 pub struct Frame {
     pub watch_id: i64,
     pub body: Bytes,
+    /// Events that follow the body and must be read from the store.
+    pub stored: Option<Arc<StoredEvents>>,
 }
 
 impl Frame {
-    /// Length of the whole encoded WatchResponse, in bytes.
+    #[must_use]
+    pub fn new(watch_id: i64, body: Bytes) -> Self {
+        Self { watch_id, body, stored: None }
+    }
+
+    /// Length of the encoded WatchResponse without stored events, in bytes.
     #[must_use]
     pub fn message_len(&self) -> usize {
         let id = if self.watch_id == 0 { 0 } else { 1 + encoded_len_varint(self.watch_id.cast_unsigned()) };
@@ -94,8 +107,48 @@ pub struct Outbox {
     inner: Mutex<Inner>,
 }
 
+/// The memory of an outbox's frames, from when they are queued until the stream has sent them.
+#[derive(Debug)]
+struct Account {
+    queued: Sizes,
+    taken: Sizes,
+    charge: Charge,
+    pending: Pending,
+    /// The stream waits for the server, so its frames do not count against the client.
+    is_reading_store: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Sizes {
+    all: usize,
+    /// Without the bodies that carry their own charge.
+    own: usize,
+}
+
+impl Account {
+    fn fits(&mut self, own: usize) -> bool {
+        self.charge.grow_to(in_steps(self.queued.own + self.taken.own + own)).is_ok()
+    }
+
+    fn add(&mut self, sizes: Sizes) {
+        self.queued.all += sizes.all;
+        self.queued.own += sizes.own;
+        self.update();
+    }
+
+    fn update(&mut self) {
+        self.charge.set(in_steps(self.queued.own + self.taken.own));
+        self.pending.set(if self.is_reading_store { 0 } else { in_steps(self.queued.all + self.taken.all) });
+    }
+}
+
+fn in_steps(bytes: usize) -> usize {
+    bytes - bytes % CHARGE_STEP_BYTES
+}
+
 #[derive(Debug, Default)]
 struct Inner {
+    account: Option<Account>,
     frames: Vec<Frame>,
     bytes: usize,
     hold: Hold,
@@ -122,13 +175,23 @@ impl Outbox {
     /// because a revision is never split.
     #[must_use]
     pub fn new(max_bytes: usize) -> Arc<Self> {
-        Self::among(max_bytes, Crowd::default())
+        Arc::new(Self { max_bytes, crowd: Crowd::default(), inner: Mutex::default() })
     }
 
-    /// For one of several streams of a connection.
+    /// For one of several streams of a connection, within the memory budget.
     #[must_use]
-    pub fn among(max_bytes: usize, crowd: Crowd) -> Arc<Self> {
-        Arc::new(Self { max_bytes, crowd, inner: Mutex::default() })
+    pub fn among(max_bytes: usize, crowd: Crowd, memory: &Budget, backlog: &Backlog) -> Arc<Self> {
+        let (charge, pending, none) = (memory.empty(Pool::Watches), backlog.add(0), Sizes::default());
+        let account = Some(Account { queued: none, taken: none, charge, pending, is_reading_store: false });
+        Arc::new(Self { max_bytes, crowd, inner: Mutex::new(Inner { account, ..Inner::default() }) })
+    }
+
+    /// Records whether the stream waits for stored events rather than for its client.
+    pub fn set_reading_store(&self, is_reading: bool) {
+        if let Some(account) = &mut self.lock().account {
+            account.is_reading_store = is_reading;
+            account.update();
+        }
     }
 
     pub(super) fn crowd(&self) -> &Crowd {
@@ -138,7 +201,7 @@ impl Outbox {
     /// Queues one frame and wakes the stream's task. False: full, nothing was queued.
     #[must_use]
     pub fn push(&self, frame: Frame) -> bool {
-        let accepted = self.lock().offer(self.max_bytes, frame.watch_id, std::slice::from_ref(&frame.body));
+        let accepted = self.offer(frame).served > 0;
         self.wake();
         accepted
     }
@@ -147,6 +210,11 @@ impl Outbox {
     /// frames it ends once when a hold is over, so that the task looks at `is_held` again.
     pub fn poll_take(&self, cx: &mut Context<'_>, into: &mut Vec<Frame>) -> Poll<Taken> {
         let mut inner = self.lock();
+        // The stream has sent the frames of its previous take.
+        if let Some(account) = &mut inner.account {
+            account.taken = std::mem::take(&mut account.queued);
+            account.update();
+        }
         if inner.frames.is_empty() && !inner.closed && !inner.released {
             if !inner.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
                 inner.waker = Some(cx.waker().clone());
@@ -181,19 +249,34 @@ impl Outbox {
         self.lock().hold != Hold::Free
     }
 
-    /// Queues for each of `ids` all of `bodies` or none, in order; stops at the first that does not fit. The count of
-    /// ids served, and whether the caller must see to it that [`Outbox::wake`] is called later.
-    pub(super) fn offer_all(&self, ids: impl Iterator<Item = i64>, bodies: &[Bytes]) -> Offered {
-        let mut inner = self.lock();
-        let mut served = 0;
-        for id in ids {
-            if !inner.offer(self.max_bytes, id, bodies) {
+    /// Queues a frame that cannot be read again from the store, so only the outbox's own limit may refuse it.
+    pub(super) fn offer(&self, frame: Frame) -> Offered {
+        let (mut inner, cost) = (self.lock(), frame.body.len() + FRAME_OVERHEAD);
+        let accepted = inner.admit(self.max_bytes, cost, Sizes { all: cost, own: cost }, false);
+        inner.frames.extend(accepted.then_some(frame));
+        inner.offered(accepted.into())
+    }
+
+    /// Queues the whole response for each of `ids`, in order, until it does not fit.
+    pub(super) fn offer_events(&self, ids: impl Iterator<Item = i64>, response: &Response) -> Offered {
+        let Response { bodies, stored, is_charged, .. } = response;
+        let overhead = bodies.len() * FRAME_OVERHEAD;
+        let all = overhead + bodies.iter().map(Bytes::len).sum::<usize>();
+        let sizes = Sizes { all, own: if *is_charged { overhead } else { all } };
+        let cost = all + stored.as_ref().map_or(0, |stored| stored.bytes());
+        let (mut inner, mut served) = (self.lock(), 0);
+        for watch_id in ids {
+            if !inner.admit(self.max_bytes, cost, sizes, true) {
                 break;
             }
+            inner.frames.extend(bodies.iter().map(|body| Frame {
+                watch_id,
+                body: body.clone(),
+                stored: stored.clone(),
+            }));
             served += 1;
         }
-        let owe_wake = served > 0 && !std::mem::replace(&mut inner.wake_owed, true);
-        Offered { served, owe_wake }
+        inner.offered(served)
     }
 
     /// Lets frames in again. The caller has kept what was refused, offers that first, and wakes the task, which may have
@@ -228,7 +311,7 @@ impl Outbox {
     }
 }
 
-/// What came of [`Outbox::offer_all`].
+/// What came of an offer. With `owe_wake`, the caller must call [`Outbox::wake`] later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offered {
     pub(super) served: usize,
@@ -236,17 +319,24 @@ pub(super) struct Offered {
 }
 
 impl Inner {
-    fn offer(&mut self, max_bytes: usize, watch_id: i64, bodies: &[Bytes]) -> bool {
+    /// Counts frames that the caller then queues. An empty outbox admits anything, because only a take ends a hold.
+    fn admit(&mut self, max_bytes: usize, cost: usize, sizes: Sizes, within_budget: bool) -> bool {
         if self.hold != Hold::Free || self.closed {
             return false;
         }
-        let cost: usize = bodies.iter().map(|body| body.len() + FRAME_OVERHEAD).sum();
-        if self.bytes + cost > max_bytes && !self.frames.is_empty() {
+        let mut over_budget = || within_budget && self.account.as_mut().is_some_and(|account| !account.fits(sizes.own));
+        if !self.frames.is_empty() && (self.bytes + cost > max_bytes || over_budget()) {
             self.hold = Hold::Held;
             return false;
         }
-        self.frames.extend(bodies.iter().map(|body| Frame { watch_id, body: body.clone() }));
+        if let Some(account) = &mut self.account {
+            account.add(sizes);
+        }
         self.bytes += cost;
         true
+    }
+
+    fn offered(&mut self, served: usize) -> Offered {
+        Offered { served, owe_wake: served > 0 && !std::mem::replace(&mut self.wake_owed, true) }
     }
 }

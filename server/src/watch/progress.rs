@@ -34,7 +34,7 @@ impl Hub {
         if !self.streams.get(&id).is_some_and(Stream::all_synced) && !mutants::is(Mutant::ProgressAhead) {
             return;
         }
-        self.answer(id, Frame { watch_id: ALL_WATCHERS, body: self.encoder.progress(self.revision) });
+        self.answer(id, Frame::new(ALL_WATCHERS, self.encoder.progress(self.revision)));
     }
 
     /// Tells progress to the synced watchers that asked for it and were told nothing since the last time. True: more
@@ -74,7 +74,7 @@ impl Hub {
             if !self.streams.get(&id).is_some_and(Stream::is_free) {
                 return;
             }
-            self.answer(id, Frame { watch_id, body: body.clone() });
+            self.answer(id, Frame::new(watch_id, body.clone()));
         }
     }
 }

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::{
     StreamId,
     encode::Shape,
     groups::{GroupId, Member},
     hub::Hub,
+    response::Response,
     stream::Watcher,
 };
 use crate::{
@@ -81,35 +80,32 @@ impl Hub {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
         // Most revisions make one change, and then all groups of a shape are told the same.
-        let mut whole: Vec<(Shape, Arc<[Bytes]>)> = Vec::new();
+        let mut whole: Vec<(Shape, Response)> = Vec::new();
         for &id in &touched {
             let group = self.groups.group(id);
             let (hits, shape) = (&group.hits, group.wish.shape);
             let all = hits.len() == changes.len();
-            let bodies = match whole.iter().find(|(of, _)| all && *of == shape) {
-                Some((_, bodies)) => bodies.clone(),
-                None => {
-                    let events: Vec<&Change> = hits.iter().map(|hit| &changes[*hit as usize]).collect();
-                    let bodies: Arc<[Bytes]> = self.encoder.events(self.revision, &events, shape).into();
-                    if all {
-                        whole.push((shape, bodies.clone()));
-                    }
-                    bodies
-                }
-            };
-            let events = hits.len();
-            self.tell_group(id, &bodies, events);
+            if let Some((_, response)) = whole.iter().find(|(of, _)| all && *of == shape) {
+                self.tell_group(id, response);
+                continue;
+            }
+            let events: Vec<&Change> = hits.iter().map(|hit| &changes[*hit as usize]).collect();
+            let response = self.response(&events, &group.wish);
+            self.tell_group(id, &response);
+            if all {
+                whole.push((shape, response));
+            }
         }
         self.groups.clear_hits(&mut touched);
         self.touched = touched;
     }
 
-    fn tell_group(&mut self, id: GroupId, bodies: &[Bytes], events: usize) {
+    fn tell_group(&mut self, id: GroupId, response: &Response) {
         let mut full = Vec::new();
         let mut served = 0;
         for (stream, members) in &mut self.groups.group_mut(id).synced {
             let ids = members.ids.iter().map(|member| member.watch_id);
-            let offered = members.outbox.offer_all(ids, bodies);
+            let offered = members.outbox.offer_events(ids, response);
             if offered.owe_wake {
                 self.owed.push(members.outbox.clone());
             }
@@ -121,7 +117,7 @@ impl Hub {
                 full.push((*stream, offered.served));
             }
         }
-        self.stats.add_events(served * events);
+        self.stats.add_events(served * response.events);
         for (stream, served) in full {
             self.hold(stream, [].into());
             for member in self.groups.unsync_rest(id, stream, served) {

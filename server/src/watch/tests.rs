@@ -8,5 +8,6 @@ mod queues;
 mod schedules;
 mod scripts;
 mod store;
+mod wide;
 mod wire;
 mod world;

@@ -552,32 +552,6 @@ async fn requests_that_do_not_end() -> Result<()> {
     Ok(())
 }
 
-/// Lists stay in memory until they are taken. Who takes none has a share of it, and not all.
-#[tokio::test]
-async fn lists_that_nobody_reads() -> Result<()> {
-    const ALL: &str = "l/";
-    let doors = Doors::open("http", &["--max-reply-bytes=4000000"])?;
-    let regular = Regular::start(&doors.server);
-    let mut client = Client::connect(&doors.server.url()).await?;
-    for n in 0..8 {
-        let (key, value) = (format!("{ALL}{n}").into(), vec![b'x'; 1_000_000].into());
-        client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
-    }
-    let list = || pb::RangeRequest { key: ALL.into(), range_end: "l0".into(), ..Default::default() };
-    ensure!(client.kv.range(list()).await?.into_inner().kvs.len() == 8, "one alone may be larger");
-    // What the window lets through is the beginning; the rest waits.
-    let mut silent = Connection::open(doors.server.client)?;
-    let message = list().encode_to_vec();
-    call(&mut silent, 1, "/etcdserverpb.KV/Range", message.len(), &message)?;
-    silent.until(http2::DATA)?;
-    let refused = client.kv.range(list()).await.err().context("it was made")?;
-    ensure!(refused.message() == "etcdserver: too many requests", "{refused:?}");
-    regular.goes_on()?;
-    drop(silent);
-    eventually("room", async || Ok(client.clone().kv.range(list()).await?)).await?;
-    Ok(())
-}
-
 /// Its share is used up, and nobody else's. What it holds it may go on to hold.
 #[tokio::test]
 async fn a_user_who_asks_too_often() -> Result<()> {

@@ -278,7 +278,8 @@ fn a_range_reply_reads_as_prost_would_write_it() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 7, revision: 300, raft_term: 0 };
     let mut random = ChaCha8Rng::seed_from_u64(3);
     for case in 0..300 {
-        let mut reply = RangeReply::new(0);
+        let memory = crate::memory::Budget::unlimited();
+        let mut reply = RangeReply::new(&memory, usize::MAX);
         let mut kvs = Vec::new();
         reply.header(&header);
         for _ in 0..random.random_range(0..20) {
@@ -291,7 +292,7 @@ fn a_range_reply_reads_as_prost_would_write_it() {
             let lease = [0, 5, -1, i64::MAX][random.random_range(0..4)];
             let (create, modified, version) = (Revision(random.random_range(1..300)), Revision(299), 1 << 20);
             let version_ref = VersionRef { key: &key, create, modified, version, lease: LeaseId(lease), value: &value };
-            reply.push(version_ref);
+            assert!(crate::mvcc::Sink::push(&mut reply, version_ref).is_continue());
             kvs.push(conclave_proto::mvccpb::KeyValue {
                 key: key.into(),
                 create_revision: create.0,
@@ -342,4 +343,21 @@ fn a_unary_body_is_its_pieces_and_trailers() {
     assert_eq!(next().unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "0");
     assert!(next().is_none());
     assert!(body.is_end_stream());
+}
+
+#[test]
+fn gzip_messages_are_inflated_up_to_the_limit() {
+    let gzip = |bytes: usize| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+        std::io::Write::write_all(&mut encoder, &vec![7; bytes]).unwrap();
+        encoder.finish().unwrap()
+    };
+    let read = |payload: &[u8]| {
+        let framed = [&[1], &prefix(payload.len() + 5)[1..], payload].concat();
+        run(Messages::new(Body::whole(framed), 1000, Some("gzip".into()), true).next()).map_err(|status| status.code)
+    };
+    assert_eq!(read(&gzip(1000)), Ok(Some(vec![7; 1000].into())));
+    assert_eq!(read(&gzip(1001)), Err(Code::ResourceExhausted));
+    assert_eq!(read(&gzip(1000)[..15]), Err(Code::Internal));
+    assert_eq!(read(b"this is not gzip"), Err(Code::Internal));
 }

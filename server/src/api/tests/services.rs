@@ -23,9 +23,7 @@ use tokio::{
     task::LocalSet,
 };
 
-use super::super::{
-    Api, Audit, Body, Busy, Common, Limits, Method, Passwords, Readers, Room, Rooms, Shares, Signals, seats,
-};
+use super::super::{Api, Audit, Body, Busy, Common, Limits, Method, Passwords, Readers, Shares, Signals, seats};
 use crate::{
     engine::EngineOptions,
     metrics::Calls,
@@ -217,11 +215,11 @@ pub(super) fn on_a_watched_member<F: Future>(
         let (stopping, stop) = watch::channel(false);
         let signals = Signals { leader_lost: lost, stopping: stop };
         let (readers, passwords) = (Arc::new(Readers::start(1).unwrap()), Arc::new(Passwords::start(4, 1).unwrap()));
-        let rooms = Rooms { replies: Room::new(1 << 30), requests: Room::new(1 << 30) };
+        let memory = crate::memory::Budget::unlimited();
         let common = Common {
             limits,
             readers,
-            rooms,
+            memory,
             passwords,
             data_dir: std::path::PathBuf::new(),
             shares: Arc::new(Shares::new(0)),
@@ -399,8 +397,8 @@ fn a_range_in_chunks_is_the_range() {
             assert_eq!(merged, whole, "limit {limit} revision {revision}");
             assert!(chunks > 1 || merged.kvs.len() <= 10, "{chunks} chunks");
         }
-        // A target without an order is no order.
-        let whole = client.range(&all()).await.unwrap();
+        // A target without an order sorts as in Range.
+        let whole = client.range(&pb::RangeRequest { sort_target: 4, ..all() }).await.unwrap();
         let mut replies =
             client.call("/etcdserverpb.KV/RangeStream", &pb::RangeRequest { sort_target: 4, ..all() }, &[]).await;
         let mut kvs = Vec::new();

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::{
     mvcc::{Change, KeyRange, Kind},
     types::{Revision, Sub},
-    watch::{Create, Frame, Inbox, Input, Outbox, Published, StreamId, Taken, inbox::Arrival},
+    watch::{Create, Frame, Inbox, Input, Outbox, Published, StreamId, Taken, inbox::Arrival, response::Response},
 };
 
 const STREAM: StreamId = StreamId(1);
@@ -29,7 +29,7 @@ impl Wake for Count {
 }
 
 fn frame(watch_id: i64, len: usize) -> Frame {
-    Frame { watch_id, body: Bytes::from(vec![0; len]) }
+    Frame::new(watch_id, Bytes::from(vec![0; len]))
 }
 
 pub(super) fn create() -> Input {
@@ -89,8 +89,8 @@ fn outbox_takes_what_fits_and_one_frame_of_any_size() {
 #[test]
 fn outbox_takes_all_bodies_of_an_id_or_none() {
     let outbox = Outbox::new(400);
-    let bodies = [Bytes::from(vec![0; 50]), Bytes::from(vec![1; 50])];
-    let offered = outbox.offer_all([1, 2, 3].into_iter(), &bodies);
+    let response = Response { bodies: vec![Bytes::from(vec![0; 50]), Bytes::from(vec![1; 50])], ..Response::default() };
+    let offered = outbox.offer_events([1, 2, 3].into_iter(), &response);
     assert_eq!(offered.served, 1);
     let mut frames = Vec::new();
     assert!(outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut frames).is_ready());
@@ -105,9 +105,9 @@ fn outbox_wakes_its_task_once_for_many_frames_and_at_the_end_of_a_hold() {
     let outbox = Outbox::new(100);
     let mut frames = Vec::new();
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Pending);
-    let bodies = [Bytes::from_static(b"x")];
-    assert!(outbox.offer_all([1].into_iter(), &bodies).owe_wake);
-    assert!(!outbox.offer_all([2].into_iter(), &bodies).owe_wake, "one wake is owed already");
+    let response = Response { bodies: vec![Bytes::from_static(b"x")], ..Response::default() };
+    assert!(outbox.offer_events([1].into_iter(), &response).owe_wake);
+    assert!(!outbox.offer_events([2].into_iter(), &response).owe_wake, "one wake is owed already");
     assert_eq!(count.0.load(Ordering::Relaxed), 0, "the hub wakes at the end of its step");
     outbox.wake();
     assert_eq!(count.0.load(Ordering::Relaxed), 1);

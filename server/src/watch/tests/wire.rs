@@ -54,7 +54,7 @@ fn event(change: &Change, prev_kv: bool) -> Event {
 fn answers_are_what_they_say() {
     let encoder = encoder(usize::MAX);
     for watch_id in IDS {
-        let read = |body| decode(&Frame { watch_id, body });
+        let read = |body| decode(&Frame::new(watch_id, body));
         let at = expected(watch_id, 4);
         assert_eq!(read(encoder.progress(Revision(4))), at);
         assert_eq!(read(encoder.created(Revision(4))), WatchResponse { created: true, ..at.clone() });
@@ -85,7 +85,7 @@ fn events_are_what_they_say() {
             let shape = Shape { prev_kv, fragment: false, keys_only: false };
             let bodies = encoder(1).events(Revision(8), &events, shape);
             assert_eq!(bodies.len(), 1, "who did not ask for fragments gets none");
-            let response = decode(&Frame { watch_id, body: bodies[0].clone() });
+            let response = decode(&Frame::new(watch_id, bodies[0].clone()));
             let events = changes.iter().map(|change| event(change, prev_kv)).collect();
             assert_eq!(response, WatchResponse { events, ..expected(watch_id, 8) });
         }
@@ -102,7 +102,7 @@ fn fragments_stay_below_the_limit() {
     for limit in 1..5000 {
         let bodies =
             encoder(limit).events(Revision(8), &events, Shape { prev_kv: true, fragment: true, keys_only: false });
-        let frames: Vec<Frame> = bodies.into_iter().map(|body| Frame { watch_id: i64::MAX, body }).collect();
+        let frames: Vec<Frame> = bodies.into_iter().map(|body| Frame::new(i64::MAX, body)).collect();
         let parts: Vec<WatchResponse> = frames.iter().map(decode).collect();
         let told: Vec<Event> = parts.iter().flat_map(|part| part.events.clone()).collect();
         assert_eq!(told, changes.iter().map(|change| event(change, true)).collect::<Vec<_>>());

@@ -176,7 +176,11 @@ impl World {
             let Store { revision, compacted, .. } = *store.borrow();
             let position = Position { revision, compacted };
             let store = store.clone();
-            Past { position, feed: Box::new(move |from, max_bytes| store.borrow_mut().feed(position, from, max_bytes)) }
+            Past {
+                position,
+                feed: Box::new(move |from, max_bytes| store.borrow_mut().feed(position, from, max_bytes)),
+                changes: Box::new(|_, _, _| unreachable!("this feed gives every revision whole")),
+            }
         };
         self.hub.step_over(&self.inbox, &past, self.now_ms)
     }

@@ -1,0 +1,209 @@
+//! Converts gRPC responses of any size to JSON as their bytes arrive, in constant memory.
+//!
+//! Small messages and runs of small fields go through [`json::write`], so the mapping is the same at every size. This file only
+//! opens and closes the large messages and byte strings around them. It relies on two properties of this server's responses: the
+//! elements of a repeated field are adjacent, and no map is large.
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::{Buf, BytesMut};
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::{Kind, MessageDescriptor};
+
+use super::json;
+use crate::{api::Status, error::Code};
+
+pub(super) struct Transcoder {
+    of: MessageDescriptor,
+    streamed: bool,
+    /// A message or a run of fields up to this size is converted at once.
+    batch_bytes: usize,
+    /// The large messages that have begun, outermost first.
+    open: Vec<Object>,
+    /// The rest of a large byte string.
+    bytes_left: usize,
+}
+
+struct Object {
+    of: MessageDescriptor,
+    left: usize,
+    /// The number of the field that was written last, and whether its array is open.
+    last: Option<(u32, bool)>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    NeedsInput,
+    Continues,
+    MessageEnded,
+}
+
+impl Transcoder {
+    pub(super) fn new(of: MessageDescriptor, streamed: bool, batch_bytes: usize) -> Self {
+        Self { of, streamed, batch_bytes, open: Vec::new(), bytes_left: 0 }
+    }
+
+    pub(super) fn is_inside_message(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// Moves a bounded part of `input`, which holds length-prefixed messages, to `out`.
+    pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
+        if self.bytes_left > 0 {
+            return Ok(self.byte_string(input, out));
+        }
+        let Some(object) = self.open.last_mut() else { return self.begin(input, out) };
+        if object.left == 0 {
+            out.extend_from_slice(if matches!(object.last, Some((_, true))) { b"]}" } else { b"}" });
+            self.open.pop();
+            if self.open.is_empty() && self.streamed {
+                out.extend_from_slice(json::RESULT_END.as_bytes());
+            }
+            return Ok(if self.open.is_empty() { Step::MessageEnded } else { Step::Continues });
+        }
+        let available = &input[..input.len().min(object.left)];
+        let Some((number, head, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
+        let field = object.of.get_field(number).filter(|_| length <= object.left).ok_or_else(malformed)?;
+        if length - head > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
+            object.begin_value(&field, out);
+            object.left -= length;
+            input.advance(head);
+            if let Kind::Message(of) = field.kind() {
+                out.push(b'{');
+                self.open.push(Object { of, left: length - head, last: None });
+            } else {
+                out.push(b'"');
+                self.bytes_left = length - head;
+            }
+            return Ok(Step::Continues);
+        }
+        if length > available.len() {
+            return Ok(Step::NeedsInput);
+        }
+        while let Some((next, _, more)) = field_at(&available[length..])
+            && next == number
+            && length + more <= available.len().min(self.batch_bytes)
+        {
+            length += more;
+        }
+        object.left -= length;
+        // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value.
+        let alone = json::write(input.split_to(length).freeze(), &object.of, false)?;
+        let brackets = usize::from(field.is_list());
+        if let Some(values) = alone.get(field.name().len() + 4 + brackets..alone.len() - 1 - brackets) {
+            object.begin_value(&field, out);
+            out.extend_from_slice(values);
+        }
+        Ok(Step::Continues)
+    }
+
+    fn begin(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<Step, Status> {
+        const PREFIX: usize = 5;
+        let Some(&[_, length @ ..]) = input.first_chunk::<PREFIX>() else { return Ok(Step::NeedsInput) };
+        let length = u32::from_be_bytes(length) as usize;
+        if length > self.batch_bytes {
+            input.advance(PREFIX);
+            if self.streamed {
+                out.extend_from_slice(json::RESULT_BEGIN.as_bytes());
+            }
+            out.push(b'{');
+            self.open.push(Object { of: self.of.clone(), left: length, last: None });
+            return Ok(Step::Continues);
+        }
+        if input.len() < PREFIX + length {
+            return Ok(Step::NeedsInput);
+        }
+        input.advance(PREFIX);
+        out.extend_from_slice(&json::write(input.split_to(length).freeze(), &self.of, self.streamed)?);
+        Ok(Step::MessageEnded)
+    }
+
+    fn byte_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Step {
+        let most = input.len().min(self.batch_bytes);
+        // Only the last part may need padding.
+        let length = if self.bytes_left <= most { self.bytes_left } else { most - most % 3 };
+        out.extend_from_slice(BASE64_STANDARD.encode(input.split_to(length)).as_bytes());
+        self.bytes_left -= length;
+        if self.bytes_left == 0 {
+            out.push(b'"');
+        }
+        if length == 0 { Step::NeedsInput } else { Step::Continues }
+    }
+}
+
+impl Object {
+    /// Writes the punctuation and name before a value of `field`.
+    fn begin_value(&mut self, field: &prost_reflect::FieldDescriptor, out: &mut Vec<u8>) {
+        let separator = match self.last.replace((field.number(), field.is_list())) {
+            Some((number, true)) if number == field.number() => return out.push(b','),
+            Some((_, true)) => "],",
+            Some((_, false)) => ",",
+            None => "",
+        };
+        let bracket = if field.is_list() { "[" } else { "" };
+        out.extend_from_slice(format!("{separator}\"{}\":{bracket}", field.name()).as_bytes());
+    }
+}
+
+/// The number of the first field, the offset of its payload and its total length. None until these have arrived.
+fn field_at(bytes: &[u8]) -> Option<(u32, usize, usize)> {
+    let mut rest = bytes;
+    let (number, wire_type) = decode_key(&mut rest).ok()?;
+    let payload = match wire_type {
+        WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+        WireType::Varint => decode_varint(&mut rest).map(|_| 0).ok()?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => 0,
+    };
+    let head = bytes.len() - rest.len();
+    Some((number, head, head.checked_add(payload)?))
+}
+
+fn malformed() -> Status {
+    Status::new(Code::Internal, "conclave: the response does not match its message type")
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use conclave_proto::{
+        etcdserverpb::{self as pb, response_op::Response},
+        mvccpb::KeyValue,
+    };
+
+    use super::*;
+    use crate::{api::framed, gateway::Routes};
+
+    #[test]
+    fn the_json_does_not_depend_on_how_a_message_is_split() {
+        let kv = |n: u8| KeyValue {
+            key: vec![n].into(),
+            value: vec![n; usize::from(n)].into(),
+            lease: -1,
+            ..Default::default()
+        };
+        let header = Some(pb::ResponseHeader { cluster_id: u64::MAX, ..Default::default() });
+        let range = pb::RangeResponse { header, kvs: (0..40).chain([200, 1]).map(kv).collect(), more: true, count: 7 };
+        let txn = |responses: Vec<Response>| {
+            let responses = responses.into_iter().map(|response| pb::ResponseOp { response: Some(response) });
+            pb::TxnResponse { header, succeeded: true, responses: responses.collect() }
+        };
+        let inner =
+            txn(vec![Response::ResponsePut(pb::PutResponse::default()), Response::ResponseRange(range.clone())]);
+        let message = framed(&txn(vec![Response::ResponseRange(range), Response::ResponseTxn(inner)]));
+        let of = Routes::load().find("/v3/kv/txn").expect("a route").answered.clone();
+        for (batch, piece, streamed) in
+            [(3, 1, true), (10, 7, false), (100, 999, true), (2000, 1, false), (9999, 5, true)]
+        {
+            let mut transcoder = Transcoder::new(of.clone(), streamed, batch);
+            let (mut input, mut out) = (BytesMut::new(), Vec::new());
+            for piece in message.repeat(2).chunks(piece) {
+                input.extend_from_slice(piece);
+                while transcoder.step(&mut input, &mut out).expect("valid") != Step::NeedsInput {}
+                assert!(input.len() < batch + 16);
+            }
+            let expected = json::write(message.slice(5..), &of, streamed).expect("valid").repeat(2);
+            assert_eq!(Bytes::from(out), Bytes::from(expected), "batches of {batch}");
+        }
+    }
+}

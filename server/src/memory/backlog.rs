@@ -1,0 +1,83 @@
+//! Counts the memory that waits for one connection's client, and the client's progress.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+};
+
+use futures::task::AtomicWaker;
+
+/// The bytes that only this connection's client can free, by reading responses or finishing requests. Clones share the counts.
+#[derive(Clone, Debug, Default)]
+pub struct Backlog(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    pending: AtomicUsize,
+    transferred: AtomicUsize,
+    monitor: AtomicWaker,
+}
+
+/// A part of a backlog, until this is dropped.
+#[derive(Debug)]
+pub struct Pending {
+    backlog: Backlog,
+    bytes: usize,
+}
+
+impl Backlog {
+    #[must_use]
+    pub fn add(&self, bytes: usize) -> Pending {
+        let mut pending = Pending { backlog: self.clone(), bytes: 0 };
+        pending.set(bytes);
+        pending
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.0.pending.load(Relaxed)
+    }
+
+    /// Records that the client sent or received bytes.
+    pub fn record_transfer(&self, bytes: usize) {
+        self.0.transferred.fetch_add(bytes, Relaxed);
+    }
+
+    /// Returns the bytes transferred since the previous call.
+    pub fn take_transferred(&self) -> usize {
+        self.0.transferred.swap(0, Relaxed)
+    }
+
+    /// Ready when the backlog has at least `bytes`. Only one task may wait.
+    pub fn poll_at_least(&self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
+        self.0.monitor.register(cx.waker());
+        if self.bytes() >= bytes { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Pending {
+    #[must_use]
+    pub fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    pub fn set(&mut self, bytes: usize) {
+        let counts = &self.backlog.0;
+        if bytes > self.bytes {
+            counts.pending.fetch_add(bytes - self.bytes, Relaxed);
+            counts.monitor.wake();
+        } else if bytes < self.bytes {
+            counts.pending.fetch_sub(self.bytes - bytes, Relaxed);
+        }
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

@@ -1,0 +1,229 @@
+//! The one memory budget for everything that a member holds on behalf of its clients.
+//!
+//! Code that buffers a request, a response or watch events first takes a [`Charge`] from the [`Budget`]. The charge travels with
+//! the bytes and is released when they are dropped, in whichever layer that happens. A [`Backlog`] counts the charged bytes that
+//! wait for one connection, so that a stalled connection can be closed when others need the memory.
+//!
+//! # Invariants
+//!
+//! - No [`Pool`] takes more than half of the budget, so no kind of traffic can stop the others by itself.
+//! - The last eighth of each limit is kept for small charges.
+//! - An empty pool admits one charge of any size, so a low limit cannot make a stored value unreadable.
+//!
+//! This module only counts. Waiting, streaming and closing connections are in `api`.
+
+mod backlog;
+mod system;
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+pub use backlog::{Backlog, Pending};
+pub use system::default_budget;
+
+/// Buffers up to this size are not charged, which keeps the budget's lock off the path of ordinary puts and gets.
+pub const UNCHARGED_BYTES: usize = 4 << 10;
+
+/// What memory is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pool {
+    Requests,
+    Replies,
+    Watches,
+}
+
+/// A charge did not fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Exhausted {
+    /// The flag that sets the limit, and its value.
+    pub flag: &'static str,
+    pub limit: usize,
+    /// The size that the charge would have had.
+    pub wanted: usize,
+    /// It would not fit on an idle member either.
+    pub permanent: bool,
+}
+
+/// The limits and current use. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Budget(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    total: usize,
+    pools: [usize; 3],
+    usage: Mutex<Usage>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    pools: [usize; 3],
+    shortages: u64,
+}
+
+impl Budget {
+    /// A budget of `total` bytes, with further limits for requests and for replies.
+    #[must_use]
+    pub fn new(total: usize, requests: usize, replies: usize) -> Self {
+        let pools = [requests, replies, total].map(|limit| limit.min(total / 2));
+        Self(Arc::new(Shared { total, pools, usage: Mutex::default() }))
+    }
+
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX, usize::MAX, usize::MAX)
+    }
+
+    #[must_use]
+    pub fn total(&self) -> usize {
+        self.0.total
+    }
+
+    /// The size to which one charge can grow on an idle member.
+    #[must_use]
+    pub fn largest(&self, pool: Pool) -> usize {
+        without_reserve(self.0.pools[pool as usize])
+    }
+
+    /// Bytes charged to all pools.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.usage().pools.iter().sum()
+    }
+
+    /// How often a charge did not fit because of other charges.
+    #[must_use]
+    pub fn shortages(&self) -> u64 {
+        self.usage().shortages
+    }
+
+    /// A charge of no bytes yet.
+    #[must_use]
+    pub fn empty(&self, pool: Pool) -> Charge {
+        Charge { budget: self.clone(), pool, bytes: 0 }
+    }
+
+    /// Takes `bytes` from the budget if they fit.
+    pub fn charge(&self, pool: Pool, bytes: usize) -> Result<Charge, Exhausted> {
+        let mut charge = self.empty(pool);
+        charge.grow_to(bytes)?;
+        Ok(charge)
+    }
+
+    /// Takes `bytes` even if they do not fit. That counts as a shortage, which closes stalled connections.
+    #[must_use]
+    pub fn force(&self, pool: Pool, bytes: usize) -> Charge {
+        let mut charge = self.empty(pool);
+        charge.set(bytes);
+        charge
+    }
+
+    /// Checks that `bytes` would fit without the reserve for small charges.
+    pub fn check(&self, pool: Pool, bytes: usize) -> Result<(), Exhausted> {
+        self.admit(&mut self.usage(), pool, 0, bytes, false)
+    }
+
+    fn admit(&self, usage: &mut Usage, pool: Pool, held: usize, wanted: usize, small: bool) -> Result<(), Exhausted> {
+        let (limit, used) = (self.0.pools[pool as usize], usage.pools[pool as usize]);
+        let fits = |used: usize, limit| {
+            (used - held).saturating_add(wanted) <= if small { limit } else { without_reserve(limit) }
+        };
+        // A request has its own size limit, so it may also grow while it is alone.
+        let is_alone = used == 0 || (pool == Pool::Requests && used == held);
+        if is_alone || (fits(used, limit) && fits(usage.pools.iter().sum(), self.0.total)) {
+            return Ok(());
+        }
+        let permanent = held > 0 && wanted > self.largest(pool);
+        usage.shortages += u64::from(!permanent);
+        let (flag, limit) = if fits(used, limit) { self.total_flag() } else { self.flag(pool) };
+        Err(Exhausted { flag, limit, wanted, permanent })
+    }
+
+    /// The error for something that needs more than [`Budget::largest`].
+    #[must_use]
+    pub fn too_large(&self, pool: Pool) -> Exhausted {
+        let (flag, limit) = self.flag(pool);
+        Exhausted { flag, limit, wanted: self.largest(pool), permanent: true }
+    }
+
+    fn flag(&self, pool: Pool) -> (&'static str, usize) {
+        match (pool, self.0.pools[pool as usize]) {
+            (Pool::Requests, limit) if limit < self.0.total / 2 => ("--max-incomplete-bytes", limit),
+            (Pool::Replies, limit) if limit < self.0.total / 2 => ("--max-reply-bytes", limit),
+            _ => self.total_flag(),
+        }
+    }
+
+    fn total_flag(&self) -> (&'static str, usize) {
+        ("--max-client-memory-bytes", self.0.total)
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn without_reserve(limit: usize) -> usize {
+    limit - limit / 8
+}
+
+/// Bytes taken from the budget until this is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    budget: Budget,
+    pool: Pool,
+    bytes: usize,
+}
+
+impl Charge {
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Grows to at least `bytes` if that fits.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        if bytes > self.bytes {
+            let small = bytes <= self.budget.0.pools[self.pool as usize] / 32;
+            let mut usage = self.budget.usage();
+            self.budget.admit(&mut usage, self.pool, self.bytes, bytes, small)?;
+            usage.pools[self.pool as usize] += bytes - self.bytes;
+            self.bytes = bytes;
+        }
+        Ok(())
+    }
+
+    /// Sets the size even if it does not fit, for memory that exists already and cannot be refused.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes < self.bytes || self.grow_to(bytes).is_err() {
+            let used = &mut self.budget.usage().pools[self.pool as usize];
+            *used = *used - self.bytes + bytes;
+            self.bytes = bytes;
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Returns the same bytes, which keep `guard` alive until their last slice is dropped.
+pub fn attach(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Guarded<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
+    impl<G> AsRef<[u8]> for Guarded<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Guarded { bytes, _guard: guard })
+}

@@ -1,0 +1,51 @@
+//! Builds one group's response within the memory budget.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{StoredEvents, encode, groups::Wish, hub::Hub};
+use crate::{
+    memory::{self, Pool},
+    mvcc::Change,
+};
+
+/// A response of at least this size is charged once, however many watchers share it. Smaller ones are charged to each outbox.
+const SHARED_BYTES: usize = 16 << 10;
+
+/// The events that all watchers of a group receive together.
+#[derive(Debug, Default)]
+pub(super) struct Response {
+    /// One body for each fragment. With `stored`, only the header.
+    pub(super) bodies: Vec<Bytes>,
+    pub(super) stored: Option<Arc<StoredEvents>>,
+    /// The bodies carry their own charge.
+    pub(super) is_charged: bool,
+    pub(super) events: usize,
+}
+
+impl Hub {
+    /// Encodes the events, or refers to them in the store if they do not fit the budget.
+    pub(super) fn response(&self, events: &[&Change], wish: &Wish) -> Response {
+        if events.is_empty() {
+            return Response::default();
+        }
+        let bytes: usize = events.iter().map(|change| encode::field_len(change, wish.shape)).sum();
+        let memory = &self.options.memory;
+        let Ok(charge) = (bytes >= SHARED_BYTES).then(|| memory.charge(Pool::Watches, bytes)).transpose() else {
+            let mut stored = StoredEvents::new(wish.clone(), self.options.max_fragment_bytes, memory);
+            events.iter().for_each(|change| stored.push(change));
+            return self.stored_response(Arc::new(stored));
+        };
+        let (mut bodies, is_charged) = (self.encoder.events(self.revision, events, wish.shape), charge.is_some());
+        if let (Some(charge), Some(last)) = (charge, bodies.last_mut()) {
+            *last = memory::attach(std::mem::take(last), charge);
+        }
+        Response { bodies, stored: None, is_charged, events: events.len() }
+    }
+
+    pub(super) fn stored_response(&self, stored: Arc<StoredEvents>) -> Response {
+        let header = self.encoder.progress(self.revision);
+        Response { bodies: vec![header], events: stored.count(), stored: Some(stored), is_charged: false }
+    }
+}
