@@ -42,6 +42,12 @@ pub enum Mutant {
     ReplyFromEarlierBoot,
     /// Start-up does not install a snapshot that Raft accepted just before a crash.
     StartSkipsSnapshot,
+    /// A read of the Raft log stops where the entries on disk end and those in memory begin.
+    ShortLogRead,
+    /// A restarted member serves clients from its last flush.
+    ServesBeforeReplay,
+    /// A new data directory creates a cluster of one without listening for former peers.
+    BootstrapsAgain,
     /// A learner is added as a voter.
     LearnerVotes,
     /// Raft takes the next change while the one before it is not in force.
@@ -165,6 +171,9 @@ impl Mutant {
         Self::RecoversAlone,
         Self::ReplyFromEarlierBoot,
         Self::StartSkipsSnapshot,
+        Self::ShortLogRead,
+        Self::ServesBeforeReplay,
+        Self::BootstrapsAgain,
         Self::LearnerVotes,
         Self::TwoChanges,
         Self::ChangeBeforeOwnTerm,
@@ -220,6 +229,13 @@ impl Mutant {
     #[must_use]
     pub fn found_by(self) -> Finder {
         match self {
+            Self::ShortLogRead => Finder::Test("node::core::storage::tests::storage_matches_mem_storage"),
+            Self::ServesBeforeReplay => {
+                Finder::Test("node::tests::restarts::a_restarted_member_never_serves_an_older_state")
+            }
+            Self::BootstrapsAgain => {
+                Finder::Test("node::tests::restarts::a_directory_that_never_ran_listens_for_former_peers")
+            }
             Self::AuthForgotten => Finder::Test("state::tests::install::authentication_comes_with_the_state"),
             Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => {
                 Finder::Test("state::tests::scripts::rights")

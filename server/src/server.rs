@@ -75,6 +75,8 @@ const READY_LOOK: Duration = Duration::from_millis(10);
 /// How long a member that could serve waits until the version of its cluster is decided.
 const VERSION_WAIT: Duration = Duration::from_secs(2);
 
+const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Runs the program.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -247,7 +249,7 @@ impl Server {
         let Some(opening) = joined else { return Ok(None) };
         let prepared = opening.prepare()?;
         let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
-        if prepared.must_greet() && !front.block_on(members::greet(&peers, &mut ends))? {
+        if !front.block_on(members::check_first_start(&prepared, &peers, &mut ends))? {
             peers.stop();
             return Ok(None);
         }
@@ -506,6 +508,11 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 
 /// Says that clients are welcome once requests can be answered; tools wait for this line.
 async fn say_when_ready(handle: Handle, endpoints: Vec<Endpoint>) {
+    let gate = handle.readiness();
+    while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
+        let (reason, status) = (gate.get().obstacle(), handle.status());
+        tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
+    }
     while handle.status().leader.is_none() {
         tokio::time::sleep(READY_LOOK).await;
     }

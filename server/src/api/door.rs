@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Instant};
 
 use conclave_proto::conclave::raft::v1::Caller;
 
-use super::{Api, Method, metadata::Metadata, tokens};
+use super::{Api, Method, metadata::Metadata, status::Status, tokens};
 use crate::{
     auth,
     error::Error,
@@ -115,7 +115,10 @@ impl Api {
     }
 
     /// Asks what can be asked before the message is read. The caller is there for whoever proposes.
-    pub(super) async fn enter(&self, method: Method, metadata: &mut Metadata) -> Result<(), Error> {
+    pub(super) async fn enter(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
+        if !self.handle.readiness().is_open() {
+            Box::pin(self.wait_until_ready(method)).await?;
+        }
         let request = match need(method) {
             Need::Nothing | Need::ByMessage => return Ok(()),
             Need::Honesty => Request::Open,

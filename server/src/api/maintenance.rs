@@ -19,6 +19,7 @@ pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         errors.push("etcdserver: no leader".to_owned());
     }
     errors.extend(api.handle.alarms().into_iter().map(alarm::text));
+    errors.extend(api.handle.readiness().get().obstacle().map(str::to_owned));
     let agreed = api.handle.agreed();
     let response = pb::StatusResponse {
         header: Some(api.current_header()),

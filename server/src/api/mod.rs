@@ -67,6 +67,7 @@ mod range_stream;
 mod rates;
 mod readers;
 mod reflection;
+mod readiness;
 mod session;
 mod shares;
 mod snapshot;

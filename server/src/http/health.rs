@@ -73,7 +73,12 @@ impl Http {
                 continue;
             }
             let counts = &self.shared.health.probes[number];
-            match self.check(probe.check).await {
+            let obstacle = self.handle.readiness().get().obstacle().filter(|_| probe.kind == "readyz");
+            let checked = match (obstacle, probe.check) {
+                (Some(why), Check::SerializableRead | Check::LinearizableRead) => Err(why.to_owned()),
+                _ => self.check(probe.check).await,
+            };
+            match checked {
                 Ok(()) => {
                     counts.success.fetch_add(1, Relaxed);
                     counts.healthy.store(1, Relaxed);
@@ -131,6 +136,9 @@ impl Http {
             Some(alarm)
         } else if !serializable && self.handle.status().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
+        } else if let Some(why) = self.handle.readiness().get().obstacle().filter(|_| !serializable) {
+            // The serializable form is used as a liveness probe.
+            Some(why.to_owned())
         } else {
             self.read(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
         };

@@ -15,6 +15,7 @@
 
 mod hand_out;
 mod membership;
+mod replay;
 mod rescue;
 mod slow_disk;
 mod withheld;
@@ -23,8 +24,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-pub use self::rescue::Rescue;
-use self::{hand_out::Ballot, rescue::Rescues, slow_disk::SlowDisk, withheld::Withheld};
+use self::{hand_out::Ballot, replay::ReplayTarget, rescue::Rescues, slow_disk::SlowDisk, withheld::Withheld};
+pub use self::{replay::Replay, rescue::Rescue};
 use super::{
     Ticket,
     asks::{Asks, fresh_ms},
@@ -200,6 +201,7 @@ pub struct ConfirmedReads {
 #[derive(Debug, Default)]
 pub struct Effects {
     pub standing: Standing,
+    pub replay: Replay,
     /// Of the leader that is the only member: reads need no round once this index is applied.
     pub local_reads_from: Option<LogIndex>,
     /// For the lease desk of this member, which leads. Each is among the reads that `reads` lets go later.
@@ -273,6 +275,8 @@ pub struct Driver<Io: LogIo> {
     durable: u64,
     taken: u64,
     ballot: Ballot,
+    /// `None` once it is reached.
+    replay_target: Option<ReplayTarget>,
 }
 
 /// What a step's inputs bring to propose.
@@ -298,6 +302,7 @@ impl<Io: LogIo> Driver<Io> {
             seed: config.seed,
         };
         let mut core = Core::new(core_config, start, reader)?;
+        let last = (core.last_index(), core.term_at(core.last_index()));
         if core.standing().sole {
             core.campaign();
         } else if config.elections.early && config.elections.pre_vote {
@@ -332,6 +337,7 @@ impl<Io: LogIo> Driver<Io> {
             durable: 0,
             taken: 0,
             ballot: Ballot::default(),
+            replay_target: Some(ReplayTarget::new(last, election_ms)),
         })
     }
 
@@ -373,6 +379,7 @@ impl<Io: LogIo> Driver<Io> {
         // Taking may have changed what is committed; look again so that what is published is the newest.
         self.changed_late = self.look(&mut effects);
         effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
+        effects.replay = self.replay(now_ms);
         effects.install = self.accepted.take_install();
         effects.wants_archive = self.core.take_wanted_archives();
         effects.fetch = self.core.take_fetches();

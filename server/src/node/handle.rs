@@ -307,6 +307,12 @@ impl Handle {
         &self.shared.stats
     }
 
+    /// Whether clients may be served.
+    #[must_use]
+    pub fn readiness(&self) -> &super::ReadinessGate {
+        &self.shared.readiness
+    }
+
     /// Proposals that were made and not answered.
     #[must_use]
     pub fn proposals_pending(&self) -> usize {

@@ -90,6 +90,7 @@ mod forward;
 mod gather;
 mod links;
 mod proposals;
+mod readiness;
 mod reads;
 
 mod catch_up;
@@ -116,6 +117,7 @@ mod transport;
 
 mod archives;
 mod backup;
+mod bootstrap;
 mod carry;
 mod chores;
 mod compactor;
@@ -171,7 +173,8 @@ pub use self::{
     compactor::AutoCompaction,
     core::{FeedConfig, Fetch, RaftStart, Standing, first_conf_state, unwrap_change},
     drive::{
-        ConfirmedReads, Driver, DriverConfig, Effects, Elections, Held, Input, Persist, Proposal, Rescue, TICK_MS,
+        ConfirmedReads, Driver, DriverConfig, Effects, Elections, Held, Input, Persist, Proposal, Replay, Rescue,
+        TICK_MS,
     },
     encode::entry,
     first::First,
@@ -195,6 +198,7 @@ pub use self::{
     pipe::{Giving, Pipe, Taking, pipe},
     publish::Publisher,
     reclaim::{KeepLog, Needed, give_back},
+    readiness::{Readiness, ReadinessGate},
     recovering::{Begin, Progress, Recovering, Remains},
     recovery::{Mismatch, StateFacts, fit, install_due, may_bootstrap},
     refusal::{EXIT_IDENTITY, EXIT_REMOVED, StartError},

@@ -373,6 +373,7 @@ impl<Io: LogIo> RaftThread<Io> {
         let standing = effects.standing;
         self.shared.publish_standing(standing, effects.local_reads_from);
         self.shared.set_connected_since(effects.connected_since_ms);
+        self.shared.readiness.set_replay(effects.replay);
         if standing.leader != self.clock.leader {
             self.clock.leader = standing.leader;
             self.shared.leader_changed(now_ms, standing.leader.is_some());

@@ -31,6 +31,7 @@ use super::{
     queue::Queue,
     quota::Quota,
     raft_thread::Event,
+    readiness::ReadinessGate,
     roster::Rosters,
     space::SpaceFacts,
     stats::Stats,
@@ -76,6 +77,7 @@ pub(super) struct Shared {
     pub(super) space: Arc<SpaceFacts>,
     pub(super) quota: Quota,
     pub(super) findings: Findings,
+    pub(super) readiness: ReadinessGate,
     pub(super) roster: Arc<Rosters>,
     /// What clients show instead of their passwords. Locked only while authentication is on.
     tokens: Mutex<Tokens>,
@@ -139,6 +141,7 @@ impl Shared {
             space: Arc::default(),
             quota: Quota::new(quota_bytes),
             findings: Findings::new(applied),
+            readiness: ReadinessGate::default(),
             roster: Arc::clone(transport.rosters()),
             tokens: Mutex::new(tokens),
             tokens_above,

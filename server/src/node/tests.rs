@@ -29,6 +29,8 @@ mod random;
 mod recoveries;
 #[cfg(test)]
 mod rescues;
+#[cfg(test)]
+mod restarts;
 #[cfg(all(test, feature = "schedules"))]
 mod schedules;
 #[cfg(test)]

@@ -92,8 +92,34 @@ pub(super) fn start(
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
 }
 
+/// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives first.
+pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
+    if prepared.must_greet() {
+        return greet(peers, ends).await;
+    }
+    let Some(delay) = prepared.bootstrap_delay() else { return Ok(true) };
+    tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
+    tokio::select! {
+        biased;
+        failure = cast_out(peers) => return Err(failure),
+        signal = ends.next() => {
+            tracing::info!(signal, "stopping before the first start was finished");
+            return Ok(false);
+        }
+        () = tokio::time::sleep(delay) => {}
+    }
+    // The connection back to that member may have failed, or the member may never have met the old directory.
+    prepared.former_peer().map_or(Ok(true), |peer| {
+        Err(Failure::refused(format!(
+            "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
+             has lost its data directory. Remove it from that cluster and add it again with an empty directory",
+            peer.0
+        )))
+    })
+}
+
 /// Waits until every other member has let this one in. False: somebody asked for the end first.
-pub(super) async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
+async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     let mut greeted = peers.greeted();
     let mut say = tokio::time::interval(SAY_WAITING);
     // The first tick comes at once, and most starts need no more than that.

@@ -12,6 +12,7 @@
 //! an assertion.
 
 mod admit;
+mod contracts;
 mod convert;
 mod feed;
 mod membership;
@@ -117,6 +118,9 @@ pub(super) struct Core<Io: LogIo> {
     feed: Feed,
     /// Members that said last that they put an archive in.
     installing: BTreeSet<MemberId>,
+    /// Index of the last committed entry that was handed out, and of the last configuration change among those.
+    handed_out: u64,
+    last_conf_change: u64,
 }
 
 /// Raft's membership as stored bytes, when a cluster begins.
@@ -159,8 +163,11 @@ impl<Io: LogIo> Core<Io> {
             drawn_for: (u64::MAX, StateRole::Leader),
             hurried: false,
             installing: BTreeSet::new(),
+            handed_out: start.applied.0,
+            last_conf_change: 0,
             feed: Feed::new(config.feed.piece_entries),
         };
+        core.assert_started();
         core.draw();
         Ok(core)
     }
@@ -184,7 +191,12 @@ impl<Io: LogIo> Core<Io> {
     }
 
     pub(super) fn tick(&mut self) {
-        self.raw.tick();
+        if self.raw.raft.state == StateRole::Leader || self.may_campaign() {
+            self.raw.tick();
+        } else {
+            // Time must still pass, or this member would refuse its vote to others for the sake of a dead leader.
+            self.raw.raft.election_elapsed += 1;
+        }
         self.draw();
         self.send_lost_pieces_again();
     }
@@ -241,6 +253,10 @@ impl<Io: LogIo> Core<Io> {
 
     /// A message that [`Core::admit`] let in.
     pub(super) fn step(&mut self, mut message: Message) {
+        if message.kind == MessageKind::TimeoutNow && !self.may_campaign() {
+            // The leader repeats the request after each heartbeat.
+            return;
+        }
         // A leader says so when it counts on entries that this member has lost: a batch that no mark named before the
         // power failed. What it says of them cannot be acted upon, and raft-rs would end the process. That it lives is
         // true all the same; and when this member's next hello tells it what is there, it sends the rest again.
@@ -456,6 +472,11 @@ impl<Io: LogIo> Core<Io> {
         LogIndex(self.raw.raft.raft_log.last_index())
     }
 
+    /// The term of an entry, or 0 if the log does not hold it.
+    pub(super) fn term_at(&self, index: LogIndex) -> Term {
+        Term(self.raw.raft.raft_log.term(index.0).unwrap_or(0))
+    }
+
     /// Bytes of entries that are held in memory.
     pub(super) fn memory_bytes(&self) -> usize {
         self.raw.store().bytes()
@@ -492,6 +513,8 @@ impl<Io: LogIo> Core<Io> {
             archive,
         };
         self.raw.mut_store().append(entries);
+        self.assert_stored();
+        self.track_committed(&taken);
         self.raw.advance_append_async(ready);
         Some(taken)
     }

@@ -13,6 +13,7 @@ use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
 
 use super::convert::{entry_copy, entry_in, snapshot_in};
 use crate::{
+    mutants::{self, Mutant},
     node::log::{LogEntry, LogIo, LogReader, ReadError},
     snapshot::ArchiveMeta,
     types::{LogIndex, MemberId, Term},
@@ -123,6 +124,7 @@ impl<Io: LogIo> Storage<Io> {
             self.recent_bytes -= replaced.data.len();
         }
         for entry in entries {
+            assert_eq!(entry.index, self.last() + 1, "entries are consecutive");
             self.recent_bytes += entry.data.len();
             self.recent.push_back(entry);
         }
@@ -177,6 +179,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         if low < self.recent_first && context.can_async() {
             // For a follower: see `feed`.
             if let Some(read) = self.fetched.borrow_mut().remove(&low) {
+                assert!((1..=high - low).contains(&(read.len() as u64)), "prefetched entries lie within the range");
                 return Ok(read);
             }
             if low < self.reader.first_index().0 {
@@ -185,15 +188,17 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             self.asked.borrow_mut().insert(low);
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
-        if low < self.recent_first {
-            let to = high.min(self.recent_first);
-            let read = self.reader.read(LogIndex(low), LogIndex(to), max_bytes).map_err(other)?;
-            // Fewer than asked for is allowed: raft comes again for the rest.
-            return Ok(read.into_iter().map(entry_in).collect());
+        // Only `max_size` may shorten the result. Before it campaigns, raft-rs searches one unlimited read for
+        // unapplied configuration changes, and takes a short result as complete.
+        let boundary = self.recent_first.clamp(low, high);
+        let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(other)?;
+        let mut taken: Vec<_> = read.into_iter().map(entry_in).collect();
+        if (taken.len() as u64) < boundary - low || (mutants::is(Mutant::ShortLogRead) && low < boundary) {
+            return Ok(taken);
         }
-        let mut taken = Vec::with_capacity(usize::try_from(high - low).unwrap_or_default());
-        let mut bytes = 0_u64;
-        for index in low..high {
+        let mut bytes: u64 = taken.iter().map(|entry| entry.data.len() as u64).sum();
+        taken.reserve(usize::try_from(high - boundary).unwrap_or_default());
+        for index in boundary..high {
             let entry = self.in_memory(index).ok_or(raft::Error::Store(StorageError::Unavailable))?;
             bytes += entry.data.len() as u64;
             if bytes > max_bytes && !taken.is_empty() {
@@ -246,3 +251,6 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
 pub(super) fn share(entries: &[eraftpb::Entry]) -> Vec<LogEntry> {
     entries.iter().map(entry_copy).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,33 @@
+//! Holds calls back while the member must not answer from its state. This comes before authorization, because
+//! permissions are part of that state.
+
+use std::time::Duration;
+
+use super::{Api, Method, status::Status};
+use crate::{
+    error::{Code, Error},
+    node::{Readiness, Replay},
+};
+
+/// Long enough for an election, so that most clients of a restarting member see only a delay.
+const MAX_WAIT: Duration = Duration::from_secs(4);
+
+fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
+    // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
+    let exempt = matches!(method, Method::Status | Method::AdminInfo) && readiness.replay != Replay::Running;
+    readiness.obstacle().filter(|_| !exempt)
+}
+
+impl Api {
+    pub(super) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
+        let (gate, mut stopping) = (self.handle.readiness(), self.signals.stopping.clone());
+        let decided = gate.wait_for(|readiness| obstacle(readiness, method).is_none());
+        tokio::select! {
+            biased;
+            _ = tokio::time::timeout(MAX_WAIT, decided) => {}
+            Ok(_) = stopping.wait_for(|stopping| *stopping) => return Err(Error::Stopped.into()),
+        }
+        obstacle(gate.get(), method)
+            .map_or(Ok(()), |why| Err(Status::with(Code::Unavailable, format!("conclave: {why}"))))
+    }
+}
