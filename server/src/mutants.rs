@@ -48,6 +48,18 @@ pub enum Mutant {
     ServesBeforeReplay,
     /// A new data directory creates a cluster of one without listening for former peers.
     BootstrapsAgain,
+    /// A write that was lost with its leader waits for the request timeout.
+    LostProposalWaits,
+    /// One voter that is low on disk space stops writes in the whole cluster.
+    OneFullDiskStopsAll,
+    /// A member whose state differs from the majority's keeps serving clients.
+    DivergedMemberServes,
+    /// A member whose state differs from the majority's may be leader.
+    DivergedMemberLeads,
+    /// Forced recovery ignores members that are still running.
+    RecoversBesideLiveCluster,
+    /// A member whose connection has closed counts as alive.
+    TransferToStopped,
     /// A learner is added as a voter.
     LearnerVotes,
     /// Raft takes the next change while the one before it is not in force.
@@ -174,6 +186,12 @@ impl Mutant {
         Self::ShortLogRead,
         Self::ServesBeforeReplay,
         Self::BootstrapsAgain,
+        Self::LostProposalWaits,
+        Self::OneFullDiskStopsAll,
+        Self::DivergedMemberServes,
+        Self::DivergedMemberLeads,
+        Self::RecoversBesideLiveCluster,
+        Self::TransferToStopped,
         Self::LearnerVotes,
         Self::TwoChanges,
         Self::ChangeBeforeOwnTerm,
@@ -235,6 +253,24 @@ impl Mutant {
             }
             Self::BootstrapsAgain => {
                 Finder::Test("node::tests::restarts::a_directory_that_never_ran_listens_for_former_peers")
+            }
+            Self::LostProposalWaits => Finder::Test(
+                "node::tests::failover::a_write_forwarded_to_a_dead_leader_commits_once_after_the_election",
+            ),
+            Self::OneFullDiskStopsAll => {
+                Finder::Test("node::tests::failover::only_a_quorum_without_disk_space_stops_writes")
+            }
+            Self::DivergedMemberServes => {
+                Finder::Test("node::readiness::tests::nothing_reopens_the_gate_of_a_diverged_member")
+            }
+            Self::DivergedMemberLeads => {
+                Finder::Test("node::tests::failover::a_diverged_member_resigns_and_votes_but_never_leads")
+            }
+            Self::RecoversBesideLiveCluster => {
+                Finder::Test("restore::survivors::tests::an_open_peer_port_blocks_recovery_unless_it_hangs_up")
+            }
+            Self::TransferToStopped => {
+                Finder::Test("node::tests::failover::a_closed_connection_rules_a_successor_out_at_once")
             }
             Self::AuthForgotten => Finder::Test("state::tests::install::authentication_comes_with_the_state"),
             Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => {

@@ -17,6 +17,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "server",
         &[
+            "alarm",
             "api",
             "gateway",
             "http",

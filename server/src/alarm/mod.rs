@@ -11,7 +11,7 @@
 //! - The table is bounded by [`MAX_ALARMS`], whatever clients raise: types and members are numbers that they choose.
 //! - A stored alarm reads back as it was written, and the bytes never change meaning (`engine` golden keys, `golden`).
 //!
-//! *Life of an alarm*: a member sees that its quota or its disk is used up → it proposes the alarm for itself → apply puts
+//! *Life of an alarm*: a member sees that its quota is used up → it proposes the alarm for itself → apply puts
 //! it into the table and refuses puts from then on ([`Raised`]) → an operator makes room and disarms it → the member that
 //! sees no room still raises it again.
 //!
@@ -55,6 +55,12 @@ pub struct Alarm {
     pub kind: Kind,
     /// 0: nobody knows which member it concerns.
     pub member: MemberId,
+}
+
+impl Alarm {
+    /// No quorum has free disk space. Its member ID is reserved, so that any leader can tell it from an alarm for the
+    /// quota, which only an administrator clears.
+    pub const DISKS_FULL: Self = Self { kind: Kind::NO_SPACE, member: MemberId(u64::MAX) };
 }
 
 /// Which alarms stand, of whatever member: all that apply asks before each entry.

@@ -20,6 +20,7 @@ pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     }
     errors.extend(api.handle.alarms().into_iter().map(alarm::text));
     errors.extend(api.handle.readiness().get().obstacle().map(str::to_owned));
+    errors.extend(api.handle.space().scarce.then(|| "disk space is low".to_owned()));
     let agreed = api.handle.agreed();
     let response = pb::StatusResponse {
         header: Some(api.current_header()),

@@ -6,22 +6,33 @@ use std::time::Duration;
 use super::{Api, Method, status::Status};
 use crate::{
     error::{Code, Error},
-    node::{Readiness, Replay},
+    node::{Integrity, Readiness, Replay},
 };
 
 /// Long enough for an election, so that most clients of a restarting member see only a delay.
 const MAX_WAIT: Duration = Duration::from_secs(4);
 
 fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
-    // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
-    let exempt = matches!(method, Method::Status | Method::AdminInfo) && readiness.replay != Replay::Running;
+    let exempt = match method {
+        // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
+        Method::Status | Method::AdminInfo => readiness.replay != Replay::Running,
+        Method::Alarm => readiness.replay == Replay::Done,
+        _ => false,
+    };
     readiness.obstacle().filter(|_| !exempt)
 }
 
 impl Api {
+    /// Completes when open streams have to end because this member's state is wrong.
+    pub(super) async fn diverged(&self) -> Status {
+        self.handle.readiness().wait_for(|readiness| readiness.integrity == Integrity::Diverged).await;
+        Status::new(Code::Unavailable, "conclave: the member's data differs from the majority's")
+    }
+
     pub(super) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
         let (gate, mut stopping) = (self.handle.readiness(), self.signals.stopping.clone());
-        let decided = gate.wait_for(|readiness| obstacle(readiness, method).is_none());
+        let decided = gate
+            .wait_for(|readiness| obstacle(readiness, method).is_none() || readiness.integrity == Integrity::Diverged);
         tokio::select! {
             biased;
             _ = tokio::time::timeout(MAX_WAIT, decided) => {}

@@ -155,6 +155,12 @@ impl Http {
         let Some(revision) = revision.map(Revision) else {
             return plain(StatusCode::BAD_REQUEST, "which revision?\n");
         };
+        if self.handle.readiness().has_diverged() {
+            return plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this member's data is known to differ from the majority's\n",
+            );
+        }
         let Ok(_alone) = self.shared.hashing.try_lock() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is under way\n");
         };

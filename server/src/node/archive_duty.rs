@@ -74,6 +74,11 @@ impl<Io: LogIo> RaftThread<Io> {
     /// To be called first of all that carries out effects: see [`ArchiveDuty::install`].
     pub(super) fn carry_out_archives(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
+        if shared.readiness.has_diverged() {
+            // A snapshot would spread the wrong state.
+            effects.wants_archive.clear();
+            effects.rescues.clear();
+        }
         let duty = ArchiveDuty::of(effects, &shared.archives, shared.identity.cluster, &shared.published, now_ms);
         if let Some(may_rest) = effects.may_rest {
             shared.install_may_rest.store(may_rest, Relaxed);

@@ -50,17 +50,14 @@ impl Chores {
         self.corrupt = Some(Alarm { kind: alarm::Kind::CORRUPT, member });
     }
 
-    /// What this member says of itself. `scarce`: its disk has too little room.
-    pub fn of_member(&mut self, now_ms: u64, published: &Published, scarce: bool) -> Vec<Kind> {
+    /// What this member says of itself.
+    pub fn of_member(&mut self, now_ms: u64, published: &Published) -> Vec<Kind> {
         let mut said: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
         let view = published.load_full();
         said.extend(self.versions.publish(now_ms, &view.view));
-        let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.member };
         let is_news = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
         self.corrupt = self.corrupt.filter(is_news);
-        if let Some(alarm) =
-            self.corrupt.or(scarce.then_some(mine)).filter(|alarm| now_ms >= self.alarm_ms && is_news(alarm))
-        {
+        if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.alarm_ms) {
             self.alarm_ms = now_ms + ALARM_MS;
             said.push(raise(alarm));
         }

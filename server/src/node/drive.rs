@@ -13,32 +13,37 @@
 //! 5. [`Effects::install`] goes to the apply thread, and then [`Effects::committed`], in order. Raft hands out only what
 //!    this member has persisted, and an archive is installed only once the log that begins behind it is.
 
+mod disk_space;
 mod hand_out;
 mod membership;
+mod propose;
 mod replay;
 mod rescue;
 mod slow_disk;
+mod transfer;
 mod withheld;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use self::{hand_out::Ballot, replay::ReplayTarget, rescue::Rescues, slow_disk::SlowDisk, withheld::Withheld};
+use self::{
+    disk_space::DiskSpace, hand_out::Ballot, replay::ReplayTarget, rescue::Rescues, slow_disk::SlowDisk,
+    transfer::Transfer, withheld::Withheld,
+};
 pub use self::{replay::Replay, rescue::Rescue};
 use super::{
     Ticket,
     asks::{Asks, fresh_ms},
     catch_up::{Accepted, Backlog, Followers, Verdict},
-    changes::{self, Changes},
+    changes::Changes,
     core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, Standing},
-    forward::Fate,
-    gather::{Gather, Progress},
+    gather::Gather,
     lease_desk::{Asked, Told},
     links::Links,
     log::{HardState, LogBatch, LogEntry, LogIo, LogReader, Persisted},
     message::{Aside, LeaseAnswer, LeaseAsk, LeaseTime, Message, MessageKind},
-    proposals::{Proposals, Road, refusal},
+    proposals::Proposals,
     reads::Reads,
 };
 use crate::{
@@ -270,6 +275,8 @@ pub struct Driver<Io: LogIo> {
     rescues: Rescues,
     gather: Gather,
     disk: SlowDisk,
+    space: DiskSpace,
+    transfer: Transfer,
     /// The last step that went to the log thread, and the last one there was.
     submitted: u64,
     durable: u64,
@@ -333,6 +340,8 @@ impl<Io: LogIo> Driver<Io> {
             rescues: Rescues::new(timeout_ms),
             gather: Gather::default(),
             disk: SlowDisk::new(heartbeat_ms, election_ms),
+            space: DiskSpace::new(election_ms),
+            transfer: Transfer::new(heartbeat_ms, election_ms),
             submitted: 0,
             durable: 0,
             taken: 0,
@@ -376,6 +385,7 @@ impl<Io: LogIo> Driver<Io> {
             self.sort(now_ms, taken, &mut effects);
         }
         effects.committed = self.withheld.release(self.durable);
+        let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
         // Taking may have changed what is committed; look again so that what is published is the newest.
         self.changed_late = self.look(&mut effects);
         effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
@@ -384,7 +394,7 @@ impl<Io: LogIo> Driver<Io> {
         effects.wants_archive = self.core.take_wanted_archives();
         effects.fetch = self.core.take_fetches();
         effects.connected_since_ms = self.connected_since_ms;
-        effects.more = self.core.has_more() || self.changed_late;
+        effects.more = self.core.has_more() || self.changed_late || resubmit;
         effects
     }
 
@@ -392,6 +402,7 @@ impl<Io: LogIo> Driver<Io> {
         match input {
             Input::Tick => {
                 self.connected_since_ms = self.connected_since(now_ms);
+                self.supervise_transfer(now_ms);
                 // Until the log begins behind the archive, raft must neither stand for election nor be told to: it would
                 // look for entries that are gone. It is the time of one sync. And standing for election with unsynced
                 // entries is fatal in raft-rs when nobody else must vote.
@@ -417,11 +428,17 @@ impl<Io: LogIo> Driver<Io> {
                 self.tell_applied();
             }
             Input::Reconfigured { index, effect } => self.reconfigured(now_ms, index, effect, effects),
-            Input::TransferLeader(to) => self.core.transfer_leader(to),
+            Input::TransferLeader(to) => {
+                self.transfer.cancel();
+                self.core.transfer_leader(to);
+            }
             Input::Abdicate => {
                 self.hand_over(now_ms);
             }
-            Input::Unreachable(member) => self.core.unreachable(member),
+            Input::Unreachable(member) => {
+                self.links.disconnected(member);
+                self.core.unreachable(member);
+            }
             Input::Missed(member) => self.links.missed(member, now_ms),
             Input::Unsent(message) => {
                 let term = self.core.standing().term;
@@ -479,6 +496,7 @@ impl<Io: LogIo> Driver<Io> {
             _ if self.accepted.is_pending() => {}
             MessageKind::HeartbeatResponse => {
                 let from = message.from;
+                self.space.reported(&message);
                 self.core.step(message);
                 self.remind(from, effects);
             }
@@ -589,64 +607,6 @@ impl<Io: LogIo> Driver<Io> {
         Some(if taken { Verdict::Accepted(archive) } else { Verdict::Ignored(archive) })
     }
 
-    /// All proposals of a step become one batch of entries here, or go to the leader.
-    fn propose(&mut self, now_ms: u64, brought: Brought, effects: &mut Effects) {
-        let Standing { term, leader, leading, sole, .. } = self.core.standing();
-        if leading {
-            self.proposals.lead(term);
-        }
-        let transferring = self.core.transferring();
-        self.gather.add(brought.theirs);
-        let at = Progress { leading, syncing: self.durable < self.submitted, applied: self.applied };
-        let gathers_until = if sole { None } else { self.gather.until_ms(now_ms, &at) };
-        let gathers = gathers_until.is_some();
-        let mut theirs = Vec::new();
-        let due = if leading && gathers { Vec::new() } else { self.gather.take() };
-        for message in due {
-            match self.proposals.judge(&message, leading.then_some(term)) {
-                Fate::Take if !transferring => theirs.push(message),
-                Fate::Take | Fate::Refuse => effects.send.push(refusal(message, false)),
-                Fate::Drop => {}
-            }
-        }
-        let road = match leader {
-            Some(_) if leading && !transferring && !gathers => Road::Here,
-            Some(leader) if !leading && !gathers => Road::To(leader, term),
-            _ => Road::None,
-        };
-        let ours = self.proposals.ready(now_ms, road, term, brought.ours, &mut effects.rejected);
-        effects.again_ms = gathers_until.filter(|_| self.proposals.are_parked() || !self.gather.is_empty());
-        match road {
-            Road::Here => self.append(now_ms, theirs, ours, effects),
-            Road::To(leader, term) => self.proposals.forward(leader, term, ours, &mut effects.send),
-            Road::None => assert!(ours.is_empty(), "without a road all proposals are parked"),
-        }
-    }
-
-    fn append(&mut self, now_ms: u64, mut theirs: Vec<Message>, mut ours: Vec<Proposal>, effects: &mut Effects) {
-        for proposal in ours.extract_if(.., |proposal| changes::is_change(&proposal.data)) {
-            self.changes.add(now_ms, proposal, &mut effects.rejected);
-        }
-        for message in &mut theirs {
-            for entry in message.entries.extract_if(.., |entry| changes::is_change(&entry.data)) {
-                // Nobody here waits for it: who does is told by the entry.
-                let proposal = Proposal { ticket: Ticket(0), data: entry.data };
-                self.changes.add(now_ms, proposal, &mut effects.rejected);
-            }
-        }
-        theirs.retain(|message| !message.entries.is_empty());
-        if theirs.is_empty() && ours.is_empty() {
-            return;
-        }
-        let tickets: Vec<_> = ours.iter().map(|proposal| proposal.ticket).collect();
-        let forwarded = theirs.iter().flat_map(|message| &message.entries).map(|entry| entry.data.clone());
-        if !self.core.propose(forwarded.chain(ours.into_iter().map(|proposal| proposal.data))) {
-            // Too much is uncommitted: nothing was taken, so it is safe to say so.
-            effects.rejected.extend(tickets.into_iter().map(|ticket| (ticket, Error::RequestTooManyRequests)));
-            effects.send.extend(theirs.into_iter().map(|message| refusal(message, true)));
-        }
-    }
-
     /// Publishes where raft stands. True: reads that were dropped before would now be taken.
     fn look(&mut self, effects: &mut Effects) -> bool {
         let now = self.core.standing();
@@ -655,6 +615,7 @@ impl<Io: LogIo> Driver<Io> {
             // A new leader's first entry is the last of its log the moment it is elected, and the proposals of this
             // very step can only come behind it. Any index of the own term is late enough for readers.
             self.term_begins = self.core.last_index();
+            self.space.elected();
         }
         effects.standing = now;
         // A learner that is further than this member may have answered already, and so may one that has a vote by an entry

@@ -177,19 +177,22 @@ impl Handle {
     /// When a request does not fit, the alarm goes first, as etcd has it: who is refused finds the alarm raised.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         let shared = &self.shared;
-        if cost == 0 || (!shared.space.is_scarce() && shared.quota.admits(cost, || self.engine.logical_bytes())) {
+        // With other voters, the leader decides whether too many disks are full.
+        let disks_full = shared.space.is_scarce() && shared.is_sole();
+        if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
             return Ok(());
         }
         // Boxed, or what is needed once in a lifetime would be a part of every put.
-        Box::pin(self.raise_no_space()).await;
+        Box::pin(self.raise_no_space(disks_full)).await;
         Err(Error::NoSpace)
     }
 
     /// What comes of it changes nothing for the request that does not fit.
-    async fn raise_no_space(&self) {
+    async fn raise_no_space(&self, disks_full: bool) {
         let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
-        if !self.alarms().contains(&mine) {
-            let _ = self.propose_unchecked(None, chores::raise(mine), Bytes::new()).await;
+        let alarm = if disks_full { Alarm::DISKS_FULL } else { mine };
+        if !self.alarms().contains(&alarm) {
+            let _ = self.propose_unchecked(None, chores::raise(alarm), Bytes::new()).await;
         }
     }
 

@@ -14,6 +14,7 @@ use super::{
     log::LogIo,
     message::{Message, MessageKind},
     raft_thread::RaftThread,
+    readiness::Integrity,
     stats::Stats,
     thread::lock,
 };
@@ -57,7 +58,7 @@ impl<Io: LogIo> RaftThread<Io> {
     pub(super) fn unless_compared(&mut self, now_ms: u64, message: Message) -> Option<Message> {
         let findings = &self.shared.findings;
         match message.kind {
-            MessageKind::CompareAsk if findings.damage().is_some() => {}
+            MessageKind::CompareAsk if findings.damage().is_some() || self.shared.readiness.has_diverged() => {}
             MessageKind::CompareAsk => self.transport.send(findings.digests().answer(&message).into_iter().collect()),
             MessageKind::CompareAnswer => self.comparing.hear(now_ms, &message),
             _ => return Some(message),
@@ -69,6 +70,8 @@ impl<Io: LogIo> RaftThread<Io> {
         let (shared, roster) = (&self.shared, self.transport.roster());
         let roster = roster.borrow();
         match self.comparing.judge(now_ms, &roster) {
+            // Raising the alarm again would stop the healthy majority for nothing.
+            _ if shared.readiness.has_diverged() => self.driver.fence(),
             None | Some((.., Found::Unknown)) => {}
             Some((after, last, Found::Same)) => Stats::add(&shared.stats.entries_compared, last.0 - after.0),
             Some((after, last, Found::Outvoted)) if self.heals => {
@@ -76,7 +79,10 @@ impl<Io: LogIo> RaftThread<Io> {
             }
             Some((after, last, found)) => {
                 let (first, last) = (after.next().0, last.0);
-                tracing::error!(target: "conclave", first, last, ?found, "members made different things of the same entries");
+                tracing::error!(target: "conclave", first, last, ?found, "members applied the same entries with different results");
+                if found == Found::Outvoted {
+                    shared.readiness.set_integrity(Integrity::Diverged);
+                }
                 // As in etcd: 0 if nobody knows who is wrong.
                 self.chores.found_corrupt(if found == Found::Outvoted { shared.identity.member } else { MemberId(0) });
             }

@@ -6,12 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::MemberId;
+use crate::{
+    mutants::{self, Mutant},
+    types::MemberId,
+};
 
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     since_ms: u64,
     last_ms: u64,
+    /// A connection to the member has failed since then.
+    disconnected: bool,
 }
 
 /// One entry a member that raft knows.
@@ -33,8 +38,21 @@ impl Links {
         Self { break_ms: election_ms, beat_ms, heard: BTreeMap::new(), missed: None }
     }
 
+    /// A connection to the member closed, or dropped messages.
+    pub(super) fn disconnected(&mut self, member: MemberId) {
+        if let Some(heard) = self.heard.get_mut(&member) {
+            heard.disconnected = !mutants::is(Mutant::TransferToStopped);
+        }
+    }
+
+    /// Whether the member sent a message recently, and no connection to it has failed since.
+    pub(super) fn is_alive(&self, member: MemberId, now_ms: u64) -> bool {
+        self.since_ms(member, now_ms).is_some() && self.heard.get(&member).is_some_and(|heard| !heard.disconnected)
+    }
+
     /// Nobody listens where the member was.
     pub(super) fn missed(&mut self, member: MemberId, now_ms: u64) {
+        self.disconnected(member);
         if self.missed.is_none_or(|(missed, _)| missed != member) {
             self.missed = Some((member, now_ms));
         }
@@ -48,11 +66,12 @@ impl Links {
 
     pub(super) fn heard(&mut self, from: MemberId, now_ms: u64) {
         self.missed.take_if(|(missed, _)| *missed == from);
-        let heard = self.heard.entry(from).or_insert(Heard { since_ms: now_ms, last_ms: now_ms });
+        let heard = self.heard.entry(from).or_insert(Heard { since_ms: now_ms, last_ms: now_ms, disconnected: false });
         if now_ms > heard.last_ms + self.break_ms {
             heard.since_ms = now_ms;
         }
         heard.last_ms = now_ms;
+        heard.disconnected = false;
     }
 
     /// None: it has not been heard of for too long, or ever.

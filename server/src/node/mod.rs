@@ -89,6 +89,7 @@ mod core;
 mod forward;
 mod gather;
 mod links;
+mod outstanding;
 mod proposals;
 mod readiness;
 mod reads;
@@ -133,6 +134,7 @@ mod versions;
 
 mod apply_thread;
 mod archive_duty;
+mod auto_alarms;
 mod feeder;
 mod integrity;
 mod log_thread;
@@ -198,7 +200,7 @@ pub use self::{
     pipe::{Giving, Pipe, Taking, pipe},
     publish::Publisher,
     reclaim::{KeepLog, Needed, give_back},
-    readiness::{Readiness, ReadinessGate},
+    readiness::{Integrity, Readiness, ReadinessGate},
     recovering::{Begin, Progress, Recovering, Remains},
     recovery::{Mismatch, StateFacts, fit, install_due, may_bootstrap},
     refusal::{EXIT_IDENTITY, EXIT_REMOVED, StartError},

@@ -4,7 +4,7 @@
 //! way to the leader in a message that is sent once (`forward` has the argument why it is appended at most once). From
 //! raft and from the way nothing comes back but the applied entry, or the leader's word that it did not take it. Then, and
 //! while leadership is being handed over here, the proposal is parked and made again: its client need not know of the
-//! change of leader.
+//! change of leader. The same happens to a proposal that was lost with its leader (see `outstanding`).
 //!
 //! *Bounds.* As many are parked as may be in flight, and as long as a client waits.
 
@@ -20,6 +20,7 @@ use super::{
     log::{EntryKind, LogEntry},
     mailbox::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, Ticket},
     message::{Aside, Forward, Message, MessageKind},
+    outstanding::Outstanding,
 };
 use crate::{
     error::Error,
@@ -42,7 +43,6 @@ struct Parked {
 #[derive(Debug)]
 pub(super) struct Proposals {
     member: MemberId,
-    boot: u64,
     life: u64,
     timeout_ms: u64,
     parked: VecDeque<Parked>,
@@ -54,6 +54,7 @@ pub(super) struct Proposals {
     /// Messages that came back.
     returned: Seen,
     intake: Intake,
+    pub(super) outstanding: Outstanding,
 }
 
 /// Who can take proposals now.
@@ -73,7 +74,6 @@ impl Proposals {
     pub(super) fn new(member: MemberId, boot: u64, life: u64, timeout_ms: u64) -> Self {
         Self {
             member,
-            boot,
             life,
             timeout_ms,
             parked: VecDeque::new(),
@@ -82,6 +82,7 @@ impl Proposals {
             number: 0,
             returned: Seen::default(),
             intake: Intake::default(),
+            outstanding: Outstanding::new(member, boot, timeout_ms),
         }
     }
 
@@ -125,6 +126,15 @@ impl Proposals {
         }
     }
 
+    /// Parks the proposals that these entries show to be lost. Returns whether there were any.
+    pub(super) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], rejected: &mut Rejected) -> bool {
+        let lost = self.outstanding.committed(now_ms, entries);
+        self.outstanding.expire(now_ms, rejected);
+        let any = !lost.is_empty();
+        self.park(now_ms, lost, rejected);
+        any
+    }
+
     pub(super) fn are_parked(&self) -> bool {
         !self.parked.is_empty()
     }
@@ -142,10 +152,19 @@ impl Proposals {
     }
 
     /// The messages that take proposals to the leader of the term: each is sent once.
-    pub(super) fn forward(&mut self, to: MemberId, term: Term, proposals: Vec<Proposal>, send: &mut Vec<Message>) {
+    pub(super) fn forward(
+        &mut self,
+        now_ms: u64,
+        to: MemberId,
+        term: Term,
+        proposals: Vec<Proposal>,
+        send: &mut Vec<Message>,
+    ) {
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for Proposal { data, .. } in proposals {
+        for proposal in proposals {
+            let data = proposal.data.clone();
+            self.outstanding.add(now_ms, term, proposal);
             if bytes + data.len() > MAX_MESSAGE_BYTES && !entries.is_empty() {
                 bytes = 0;
                 send.push(self.message(to, term, std::mem::take(&mut entries)));
@@ -187,9 +206,8 @@ impl Proposals {
             return;
         }
         let ours = |entry: LogEntry| {
-            let id = entry::Entry::decode(entry.data.clone()).ok()?.header?.request_id?;
-            let ours = id.member == self.member.0 && id.boot == self.boot;
-            ours.then_some(Proposal { ticket: Ticket(id.sequence), data: entry.data })
+            let ticket = self.outstanding.ticket_of(&entry.data)?;
+            self.outstanding.withdraw(ticket, message.term).then_some(Proposal { ticket, data: entry.data })
         };
         let proposals: Vec<_> = message.entries.into_iter().filter_map(ours).collect();
         if message.reject {

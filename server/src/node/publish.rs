@@ -4,8 +4,8 @@ use conclave_proto::conclave::raft::v1::{MemberPublish, command};
 
 use crate::{members, mvcc::Published, types::MemberId};
 
-/// A proposal may be lost with a leader; etcd waits its request timeout of 7 s before it tries again.
-const RETRY_MS: u64 = 7_000;
+/// A proposal may be lost with a leader. Applying this one twice is harmless.
+const RETRY_MS: u64 = 1_000;
 
 /// See the top of this file.
 #[derive(Debug)]

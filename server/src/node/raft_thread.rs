@@ -276,6 +276,7 @@ impl<Io: LogIo> RaftThread<Io> {
             self.clock.next_look_ms = now_ms + LOOK_MS;
             self.look_after_integrity(now_ms);
             self.own_proposals(now_ms, inputs);
+            inputs.extend(self.update_alarms(now_ms));
             self.look_after_archives(now_ms, inputs);
         }
         if now_ms >= self.clock.next_sweep_ms {
@@ -313,8 +314,8 @@ impl<Io: LogIo> RaftThread<Io> {
         if !decided.is_empty() {
             inputs.push(Input::ProposeAsLeader(decided.into_iter().map(encode).collect()));
         }
-        if self.driver.standing().leader.is_some() {
-            let said = self.chores.of_member(now_ms, published, self.shared.space.is_scarce());
+        if self.driver.standing().leader.is_some() && self.shared.readiness.get().replay != super::Replay::Running {
+            let said = self.chores.of_member(now_ms, published);
             let proposals: Vec<_> =
                 said.into_iter().map(|command| Proposal { ticket: Ticket(0), data: encode(command) }).collect();
             if !proposals.is_empty() {

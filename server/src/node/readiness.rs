@@ -8,11 +8,24 @@ use std::sync::atomic::{
 use tokio::sync::watch;
 
 use super::drive::Replay;
+use crate::mutants::{self, Mutant};
+
+/// What is known about whether this member's state equals the majority's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Integrity {
+    #[default]
+    Trusted,
+    /// A CORRUPT alarm names this member, or may do so once the log is replayed.
+    Unverified,
+    /// A majority holds a different state. This is final.
+    Diverged,
+}
 
 /// The conditions for serving clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
     pub replay: Replay,
+    pub integrity: Integrity,
 }
 
 impl Readiness {
@@ -20,6 +33,12 @@ impl Readiness {
     #[must_use]
     pub fn obstacle(self) -> Option<&'static str> {
         match self.replay {
+            _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
+                Some("the member's data differs from the majority's")
+            }
+            Replay::Done if self.integrity == Integrity::Unverified => {
+                Some("the member is comparing its data with the other members")
+            }
             Replay::Running => Some("the member is recovering: replaying its Raft log"),
             Replay::NeedsLeader => Some("the member is recovering: waiting to catch up with a leader"),
             Replay::Done => None,
@@ -58,6 +77,20 @@ impl ReadinessGate {
         }
     }
 
+    /// Has no effect on a member that has diverged.
+    pub fn set_integrity(&self, integrity: Integrity) {
+        self.update(|state| {
+            if state.integrity != Integrity::Diverged {
+                state.integrity = integrity;
+            }
+        });
+    }
+
+    #[must_use]
+    pub fn has_diverged(&self) -> bool {
+        !self.is_open() && self.get().integrity == Integrity::Diverged
+    }
+
     fn update(&self, change: impl FnOnce(&mut Readiness)) {
         self.state.send_if_modified(|state| {
             let before = *state;
@@ -65,5 +98,26 @@ impl ReadinessGate {
             self.open.store(state.obstacle().is_none(), Release);
             *state != before
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_reopens_the_gate_of_a_diverged_member() {
+        let gate = ReadinessGate::default();
+        assert!(!gate.is_open());
+        for (integrity, open) in [
+            (Integrity::Unverified, false),
+            (Integrity::Trusted, true),
+            (Integrity::Diverged, false),
+            (Integrity::Trusted, false),
+        ] {
+            gate.set_integrity(integrity);
+            gate.set_replay(Replay::Done);
+            assert_eq!(gate.is_open(), open, "{integrity:?}");
+        }
     }
 }

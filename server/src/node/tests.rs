@@ -14,6 +14,8 @@ mod crafted;
 #[cfg(test)]
 mod early;
 #[cfg(test)]
+mod failover;
+#[cfg(test)]
 mod feeding;
 #[cfg(test)]
 mod folder;

@@ -118,6 +118,13 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         if text != said {
             let member = format_args!("{:x}", target.member.0);
             tracing::warn!(target: "conclave", %member, ?lane, error = text, "no connection to a member");
+            if matches!(error, DialError::RefusedUs(Refusal::Cluster)) {
+                tracing::error!(
+                    target: "conclave", %member,
+                    "a peer's address belongs to another cluster; if that cluster was recovered or restored from this \
+                     one, stop this member now, or clients will see two histories"
+                );
+            }
             said = text;
         }
         pause = if began.elapsed() > GOOD { LEAST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };

@@ -43,6 +43,7 @@ mod source;
 mod etcd_dir;
 mod folder;
 mod recover;
+mod survivors;
 
 #[cfg(test)]
 mod tests;
@@ -53,3 +54,4 @@ pub use folder::{Restore, RestoreFailed, Restored, Stage};
 pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 pub use recover::{RecoverFailed, Recovered, Recovery};
 pub use source::Source;
+pub use survivors::{OldPeer, PeerState};

@@ -1,8 +1,11 @@
 //! The last member of a cluster becomes the first of a new one, in its own folder.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
-use super::folder::{RestoreFailed, make_log, now};
+use super::{
+    folder::{RestoreFailed, make_log, now},
+    survivors::{self, OldPeer, PeerState},
+};
 use crate::{
     engine::{Engine, EngineOptions},
     members::{self, Member},
@@ -29,6 +32,12 @@ pub enum RecoverFailed {
     Start(#[from] StartError),
     #[error("the member never had any data: there is nothing to recover. Start a new cluster instead")]
     Empty,
+    #[error(
+        "{why} ({}). Recovery would create a second cluster with the same data, so nothing was changed. Start this \
+         member normally, or stop the other members first",
+        .peers.iter().map(OldPeer::to_string).collect::<Vec<_>>().join("; ")
+    )]
+    Alive { why: String, peers: Vec<OldPeer> },
     #[error("the raft log cannot be read: {0}")]
     Read(#[from] ReadError),
     #[error(transparent)]
@@ -42,6 +51,8 @@ pub struct Recovery {
     work: Work,
     members: Vec<Member>,
     old: Identity,
+    /// [`Recovery::check_peers`] has passed.
+    checked: bool,
 }
 
 enum Work {
@@ -73,7 +84,7 @@ impl Recovery {
         if let Some(successor) = successor
             && (!dir.needs_successor_log() || old.incarnation == successor.incarnation)
         {
-            return Ok(Self { work: Work::Last(Box::new(dir), successor), members: Vec::new(), old });
+            return Ok(Self { work: Work::Last(Box::new(dir), successor), members: Vec::new(), old, checked: true });
         }
         if !old.initialised && old.origin.is_none() {
             return Err(RecoverFailed::Empty);
@@ -92,7 +103,7 @@ impl Recovery {
             None => Work::Fresh(halted),
             Some(successor) => Work::Begun(halted, successor),
         };
-        Ok(Self { work, members, old })
+        Ok(Self { work, members, old, checked: successor.is_some() })
     }
 
     /// Who the member was.
@@ -122,12 +133,29 @@ impl Recovery {
         }
     }
 
+    /// Checks that the old cluster is dead, and returns its other members. `known` is what the caller has learned about
+    /// them; the rest are probed at their peer URLs. [`Recovery::run`] makes this check unless it has passed before.
+    ///
+    /// # Errors
+    /// If the cluster has a leader, or could elect one with this member.
+    pub fn check_peers(&mut self, known: &BTreeMap<MemberId, PeerState>) -> Result<Vec<OldPeer>, RecoverFailed> {
+        let peers = survivors::probe(self.members.iter().filter(|member| member.id != self.old.member), known);
+        if let Some(why) = survivors::sign_of_life(&peers, self.old.cluster) {
+            return Err(RecoverFailed::Alive { why, peers });
+        }
+        self.checked = true;
+        Ok(peers)
+    }
+
     /// Makes it the only member of a new cluster. All that its log holds is applied, also what it does not know to be
     /// committed: an acknowledged write may be among it.
     ///
     /// # Errors
     /// If the process dies or this fails, the folder is one that no member starts in; it can be done again.
-    pub fn run(self, bump: u64) -> Result<Recovered, RecoverFailed> {
+    pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
+        if !self.checked {
+            self.check_peers(&BTreeMap::new())?;
+        }
         let drawn = self.successor(bump);
         let (mut halted, successor) = match self.work {
             Work::Last(dir, successor) => return finish(*dir, successor, &self.old, None),

@@ -430,7 +430,9 @@ fn the_last_member_becomes_the_first_with_all_that_it_has() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("data");
     let old = stopped(&path);
-    let recovery = Recovery::open(&path).unwrap();
+    let mut recovery = Recovery::open(&path).unwrap();
+    let gone = recovery.members().iter().map(|member| (member.id, super::PeerState::Unreachable)).collect();
+    recovery.check_peers(&gone).unwrap();
     let (last, applied) = recovery.standing().unwrap();
     assert!(!recovery.is_begun() && last > applied && recovery.members().len() == 2);
     assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Folder(DataDirError::Locked(_)))));

@@ -4,8 +4,10 @@
 //!
 //! A member is asked on its peer port for its hash at a revision (`/members/hashkv`, see `http`). What differs raises the
 //! CORRUPT alarm for whoever a majority of all members says is wrong, or for member 0 if there is none: from then on
-//! nobody takes writes. What does not answer, or is behind, is left for the next time.
+//! nobody takes writes, and the named member stops serving (see `fence`). A member that does not answer, or is behind, is
+//! compared the next time.
 
+mod fence;
 mod verdict;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -17,6 +19,7 @@ use tokio::{
 
 use crate::{
     config::{Config, Endpoint},
+    alarm::{Alarm, Kind},
     failure::Failure,
     members, mvcc,
     node::{self, Handle},
@@ -45,7 +48,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     tracing::info!(?verdict, revision = revision.0, "compared the key space with the other members");
     let me = handle.status().member;
     match verdict {
-        Verdict::Same | Verdict::Partly => Ok(()),
+        Verdict::Same | Verdict::Partly | Verdict::TooFew => Ok(()),
         Verdict::Corrupt(members) if !members.contains(&me) => Ok(()),
         Verdict::Corrupt(_) | Verdict::Unclear => Err(Failure {
             code: node::EXIT_IDENTITY,
@@ -61,6 +64,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
 
 /// Starts what is to be done now and then. To be called on a local set.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
+    fence::start(handle, tls, config);
     if !config.checks.periodic.is_zero() {
         let (handle, tls, every) = (handle.clone(), Arc::clone(tls), config.checks.periodic);
         tokio::task::spawn_local(async move {
@@ -94,10 +98,12 @@ fn leads(handle: &Handle) -> bool {
 
 /// True if all members could be compared.
 async fn look(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
+    // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
+    let known = handle.alarms();
     let Some((revision, verdict)) = compare(handle, tls, revision, ASK_TIMEOUT).await else { return false };
     let corrupt = match verdict {
         Verdict::Same => return true,
-        Verdict::Partly => {
+        Verdict::Partly | Verdict::TooFew => {
             tracing::warn!(revision = revision.0, "not all members could be compared");
             return false;
         }
@@ -105,11 +111,11 @@ async fn look(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
         // Nobody knows who is right: all of them, under the id that no member has.
         Verdict::Unclear => vec![MemberId(0)],
     };
-    for member in corrupt {
+    for member in corrupt.into_iter().filter(|&member| !known.contains(&Alarm { kind: Kind::CORRUPT, member })) {
         let id = format_args!("{:x}", member.0);
-        tracing::error!(member = %id, revision = revision.0, "a member holds another key space than the others");
+        tracing::error!(member = %id, revision = revision.0, "a member's data differs from the other members'");
         if let Err(error) = handle.report_corrupt(member).await {
-            tracing::error!(member = %id, %error, "the alarm could not be raised; it is looked again");
+            tracing::error!(member = %id, %error, "cannot raise the CORRUPT alarm; the next check will retry");
         }
     }
     true

@@ -14,8 +14,8 @@ use crate::{
 /// from what is not there any more. `conclavectl recover` has the same.
 const BUMP: u64 = 1_000_000_000;
 
-/// Makes the member in the folder the only one of a new cluster, unless it is alone already: the flag may stay in a start
-/// line. A folder without a member is founded as always.
+/// Makes the member the only one of a new cluster, unless its old cluster is alive. The flag has no effect on an empty
+/// directory or on a member that is alone, but it must be removed before the new cluster grows.
 pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
     if !config.forced.new_cluster || !has_member(&config.data_dir) {
         return Ok(());
@@ -27,17 +27,17 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
     };
     let old = recovery.identity().clone();
     if !recovery.is_begun() && recovery.members().iter().all(|member| member.id == old.member) {
-        tracing::warn!("--force-new-cluster changes nothing: this member is alone already. Take the flag away");
+        tracing::warn!("--force-new-cluster has no effect because this is the only member; remove the flag");
         return Ok(());
     }
-    let made = recovery.run(BUMP).map_err(|error| error.to_string())?;
+    let made = recovery.run(BUMP).map_err(|error| format!("--force-new-cluster: {error}"))?;
     tracing::warn!(
         old_cluster = format_args!("{:x}", old.cluster.0),
         cluster = format_args!("{:x}", made.cluster.0),
         member = format_args!("{:x}", made.member.0),
         revision = made.origin.began.0,
-        "--force-new-cluster: this is the only member of a new cluster now. Never start the others with their data again; take \
-         the flag away and add members with empty folders"
+        "--force-new-cluster: created a new cluster of one. Remove the flag, then add members with empty data \
+         directories. Never start the old members with their data again"
     );
     Ok(())
 }

@@ -71,7 +71,7 @@ impl<'a> Request<'a> {
             Kind::Compact(r) if r.automatic => Self::Open,
             Kind::LeaseGrant(_) => Self::AnyUser,
             Kind::LeaseRevoke(r) => Self::WriteLease(LeaseId(r.id)),
-            // A member says by itself that something is wrong, and never by itself that it is not.
+            // Members raise alarms without a caller. To clear one, they act as root.
             Kind::Alarm(r) if r.raised && caller.is_none() => Self::Open,
             Kind::MemberPublish(_)
             | Kind::MemberJoin(_)

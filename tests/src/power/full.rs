@@ -1,6 +1,7 @@
 //! Disks without room, and disks that fail to sync.
 //!
-//! *Full*: somebody else's file takes all the room on a member's disk. What is wanted: puts are refused in etcd's words
+//! *Full*: somebody else's file takes all the room on a member's disk. A minority of full disks stops no writes.
+//! With a majority, puts are refused in etcd's words
 //! while reads, deletes and compactions go on; the member lives as long as its ballast lasts, comes back after a kill, and
 //! takes puts again once there is room. If the room that the ballast gave is taken too, the member may stop, with a code
 //! and words that say why, and must come back whole.
@@ -27,6 +28,7 @@ use crate::{
     chaos::verdict,
     client::{Client, in_time},
     cluster::{Cluster, eventually},
+    process::metric,
     writers::Writers,
 };
 
@@ -117,7 +119,16 @@ impl World {
         Client::connect(&self.cluster.members[n].url()).await
     }
 
-    async fn refuses_growth(&self, n: usize) -> Result<()> {
+    /// Puts are refused if most disks are `full`, and accepted otherwise.
+    async fn limits_growth(&self, n: usize, full: &[usize]) -> Result<()> {
+        if full.len() <= self.disks.len() / 2 {
+            eventually("report of low disk space", async || {
+                ensure!(metric(self.cluster.members[n].client, "conclave_disk_scarce")? > 0.0);
+                Ok(())
+            })
+            .await?;
+            return self.recovers(n).await;
+        }
         eventually("refusal of a put", async || {
             let mut client = self.client(n).await?;
             let Err(refused) = client.kv.put(put("grow", "x")).await else { bail!("a put was taken") };
@@ -147,17 +158,10 @@ impl World {
         Ok(())
     }
 
-    /// There is room again: whatever was raised is taken off, and puts are taken.
+    /// Puts are accepted without an administrator clearing any alarm.
     async fn recovers(&self, n: usize) -> Result<()> {
         eventually("a put", async || {
             let mut client = self.client(n).await?;
-            // As `etcdctl alarm disarm` does it: each that there is.
-            let alarms = client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
-            for alarm in alarms {
-                let action = pb::alarm_request::AlarmAction::Deactivate.into();
-                let disarm = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
-                client.maintenance.alarm(disarm).await?;
-            }
             client.kv.put(put("grow", "y")).await?;
             Ok(())
         })
@@ -215,7 +219,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
         world.fill(n)?;
     }
     for &n in which {
-        world.refuses_growth(n).await.with_context(|| format!("member {n}, whose disk is full"))?;
+        world.limits_growth(n, which).await.with_context(|| format!("member {n}, whose disk is full"))?;
         world.holds_ballast(n, false).await?;
     }
     hold(SURVIVES).await;
@@ -231,7 +235,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     world.cluster.start_members(which).context("the start on a full disk")?;
     for &n in which {
         world.serves(n).await.with_context(|| format!("member {n}, started on a full disk"))?;
-        world.refuses_growth(n).await?;
+        world.limits_growth(n, which).await?;
     }
     for &n in which {
         world.free(n)?;
@@ -262,10 +266,7 @@ pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
     let large = "v".repeat(1 << 20);
     let mut client = world.client(0).await?;
     for n in 0..100 {
-        // A version that tells all members of the full disk refuses these; then nothing more is to be had.
-        if client.kv.put(put(&format!("large/{}", n % 4), &large)).await.is_err() {
-            break;
-        }
+        client.kv.put(put(&format!("large/{}", n % 4), &large)).await.context("the majority has space")?;
         if n % 16 == 0 {
             world.fill(2)?;
         }

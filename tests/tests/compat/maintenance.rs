@@ -391,7 +391,7 @@ async fn a_member_that_differs_is_found() -> Result<()> {
         kind: Kind::Conclave,
         size: 3,
         seed: 12,
-        flags: vec!["--corrupt-check-time=1s".to_owned()],
+        flags: vec!["--corrupt-check-time=1s".to_owned(), "--self-heal=false".to_owned()],
         folder: None,
         places: Vec::new(),
     };

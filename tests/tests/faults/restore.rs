@@ -290,7 +290,7 @@ async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
     })
     .await?;
     let text = refused(&anyway)?;
-    ensure!(text.contains("can live: 2 of its 3 voters"), "{text}");
+    ensure!(text.contains("can elect a leader: 2 of its 3 voters"), "{text}");
     cluster.kill(0)?;
     let text = refused(&recover)?;
     ensure!(text.contains("--yes-the-others-are-gone"), "{text}");

@@ -36,7 +36,7 @@ impl<Io: LogIo> Core<Io> {
         let replaying = log.applied < log.committed && log.applied + 1 < readable_from;
         // A sole voter wins without sending a vote request, which is what otherwise waits for the sync.
         let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
-        self.last_conf_change <= log.applied && !replaying && !unsynced
+        self.last_conf_change <= log.applied && !replaying && !unsynced && !self.fenced
     }
 
     pub(super) fn assert_started(&self) {

@@ -121,6 +121,8 @@ pub(super) struct Core<Io: LogIo> {
     /// Index of the last committed entry that was handed out, and of the last configuration change among those.
     handed_out: u64,
     last_conf_change: u64,
+    /// This member must not become leader.
+    pub(super) fenced: bool,
 }
 
 /// Raft's membership as stored bytes, when a cluster begins.
@@ -165,6 +167,7 @@ impl<Io: LogIo> Core<Io> {
             installing: BTreeSet::new(),
             handed_out: start.applied.0,
             last_conf_change: 0,
+            fenced: false,
             feed: Feed::new(config.feed.piece_entries),
         };
         core.assert_started();

@@ -42,6 +42,7 @@ impl Ballot {
 impl<Io: LogIo> Driver<Io> {
     pub(super) fn sort(&mut self, now_ms: u64, mut taken: Taken, effects: &mut Effects) {
         self.taken = taken.number;
+        self.space.report(taken.send.iter_mut().chain(&mut taken.held));
         let changes = taken.committed.iter().filter(|entry| entry.kind != EntryKind::Normal);
         let before = self.reconfiguring.len();
         self.reconfiguring.extend(changes.map(|entry| entry.index));
@@ -66,6 +67,7 @@ impl<Io: LogIo> Driver<Io> {
             self.accepted.begin(taken.number, archive.clone());
             self.reconfiguring.retain(|index| *index > archive.index);
             self.withheld.begin_behind(archive.index);
+            self.proposals.outstanding.snapshot(archive.term, &mut effects.rejected);
         }
         let mut held = taken.held;
         if mutants::is(Mutant::VoteBeforePersist) {

@@ -40,7 +40,7 @@ impl<Io: LogIo> Driver<Io> {
         if let Some(change) = effect.change {
             let term = self.core.standing().term;
             let (links, changed) = (&self.links, &effect.conf_state);
-            let lives = |member| links.since_ms(member, now_ms).is_some();
+            let lives = |member| links.is_alive(member, now_ms);
             let (conf_state, heir) = self.core.reconfigure(change, lives);
             assert_eq!(conf_state, *changed, "raft and the state have the same membership");
             if let Some(heir) = heir {
@@ -74,6 +74,7 @@ impl<Io: LogIo> Driver<Io> {
                 return;
             }
             self.changes.taken();
+            self.proposals.outstanding.add(now_ms, self.core.standing().term, proposal);
         }
     }
 
@@ -93,12 +94,6 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Begins to hand leadership to the voter that would lead best. False: there is none.
-    pub(super) fn hand_over(&mut self, now_ms: u64) -> bool {
-        let successor = self.core.best_successor(|member| self.links.since_ms(member, now_ms).is_some());
-        successor.map(|successor| self.core.transfer_leader(successor)).is_some()
-    }
-
     /// The oldest entry that a follower needs which was heard of lately; None if this member does not lead or all have
     /// everything that was asked about.
     #[must_use]
@@ -115,6 +110,6 @@ impl<Io: LogIo> Driver<Io> {
     /// What this leader knows of each member; nothing if it does not lead.
     #[must_use]
     pub fn progress(&self, now_ms: u64) -> Option<Survey> {
-        self.core.progress(|member| self.links.since_ms(member, now_ms).is_some())
+        self.core.progress(|member| self.links.is_alive(member, now_ms))
     }
 }

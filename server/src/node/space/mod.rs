@@ -13,7 +13,8 @@
 //!   raft log when it needs a file and has none (`log::LogIo::make_room`).
 //! - *Nothing durable depends on this*: the log and the engine stop the process when a call fails, whatever the watch says.
 //!
-//! *Life of a full disk*: the watch sees less than the floor → puts are refused and the NOSPACE alarm is raised (`chores`), the engine flushes once and the raft log
+//! *Life of a full disk*: the watch sees less than the floor → the leader raises NOSPACE if no quorum has space
+//! (`auto_alarms`), the engine flushes once and the raft log
 //! is cut closely, which gives back what was kept for followers → if others fill the rest, the ballast goes → somebody
 //! frees space → the ballast is made again, growth is allowed.
 //!
@@ -49,7 +50,7 @@ pub struct Space {
     pub free: u64,
     /// Bytes of the file system.
     pub total: u64,
-    /// Growth has to be refused.
+    /// Free space is below the threshold.
     pub scarce: bool,
 }
 
@@ -121,9 +122,9 @@ impl SpaceWatch {
         let (floors, was) = (Floors::of(total), self.facts.read());
         if let Some(ballast) = &self.ballast {
             if free < floors.last && ballast.let_go() {
-                tracing::warn!(target: "conclave", free, "the disk is full: the ballast is let go");
+                tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
             } else if may_make && free >= floors.ample + floors.ballast && ballast.make(floors.ballast) {
-                tracing::info!(target: "conclave", bytes = floors.ballast, "holds room on the disk back");
+                tracing::info!(target: "conclave", bytes = floors.ballast, "created the ballast file");
             }
         }
         // After what was just done; a call that fails now leaves the numbers of a moment ago.
@@ -131,9 +132,9 @@ impl SpaceWatch {
         let scarce = floors.is_scarce(free, was.scarce);
         self.facts.publish(Space { free, total, scarce });
         if scarce && !was.scarce {
-            tracing::error!(target: "conclave", free, floor = floors.scarce, "too little room on the disk: growth is refused");
+            tracing::error!(target: "conclave", free, floor = floors.scarce, "disk space is low");
         } else if was.scarce && !scarce {
-            tracing::info!(target: "conclave", free, "there is room on the disk again");
+            tracing::info!(target: "conclave", free, "disk space is no longer low");
         }
     }
 
@@ -142,7 +143,7 @@ impl SpaceWatch {
             Ok(found) => Some(found),
             Err(error) => {
                 if !std::mem::replace(&mut self.told, true) {
-                    tracing::warn!(target: "conclave", %error, "cannot ask how much room is on the disk");
+                    tracing::warn!(target: "conclave", %error, "cannot measure free disk space");
                 }
                 None
             }
@@ -162,7 +163,7 @@ pub(super) fn make_room_for_start(folder: &Path) {
         && free < Floors::of(total).last
         && Ballast::of(folder).let_go()
     {
-        tracing::warn!(target: "conclave", free, "the disk is full: the ballast is let go for the start");
+        tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file in order to start");
     }
 }
 

@@ -16,8 +16,10 @@ pub(super) struct Sample {
 pub(super) enum Verdict {
     /// All members hold the same.
     Same,
-    /// Who answered holds the same; not all could be compared.
+    /// A majority could be compared, and holds the same.
     Partly,
+    /// No difference was found, but only a minority could be compared.
+    TooFew,
     /// These do not hold what a majority of all members holds.
     Corrupt(Vec<MemberId>),
     /// They differ, and no majority of all members holds the same: nobody knows who is right.
@@ -36,11 +38,15 @@ pub(super) fn judge(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>
     for (member, hash) in &comparable {
         groups.entry(*hash).or_default().push(*member);
     }
-    if groups.len() == 1 {
-        return if comparable.len() == others.len() { Verdict::Same } else { Verdict::Partly };
-    }
     let members = others.len() + 1;
     let majority = members / 2 + 1;
+    if groups.len() == 1 {
+        return match comparable.len() + 1 {
+            agreeing if agreeing == members => Verdict::Same,
+            agreeing if agreeing >= majority => Verdict::Partly,
+            _ => Verdict::TooFew,
+        };
+    }
     match groups.iter().find(|(_, members)| members.len() >= majority).map(|(hash, _)| *hash) {
         None => Verdict::Unclear,
         Some(right) => {
@@ -70,7 +76,7 @@ mod tests {
         assert_eq!(judged(7, &[Some(7), Some(7)]), Verdict::Same);
         assert_eq!(judged(7, &[]), Verdict::Same);
         assert_eq!(judged(7, &[Some(7), None]), Verdict::Partly);
-        assert_eq!(judged(7, &[None, None]), Verdict::Partly);
+        assert_eq!(judged(7, &[None, None]), Verdict::TooFew);
         assert_eq!(judged(7, &[Some(7), Some(8)]), Verdict::Corrupt(vec![MemberId(3)]));
         assert_eq!(judged(7, &[Some(8), Some(8)]), Verdict::Corrupt(vec![MemberId(1)]), "it may be the one that asks");
         assert_eq!(judged(7, &[Some(8), Some(9)]), Verdict::Unclear);
@@ -82,6 +88,6 @@ mod tests {
     #[test]
     fn other_histories_say_nothing() {
         let other = Some(Sample { hash: 8, compacted: Revision(4) });
-        assert_eq!(judge((MemberId(1), sample(7)), &[(MemberId(2), other)]), Verdict::Partly);
+        assert_eq!(judge((MemberId(1), sample(7)), &[(MemberId(2), other)]), Verdict::TooFew);
     }
 }

@@ -1,0 +1,96 @@
+//! A member whose data differs from the majority's although its checksums are valid.
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
+use conclave_tests::{
+    cluster::{agree, eventually},
+    growing::Growing,
+    process::Kind,
+    rot::tamper,
+};
+
+/// Three members. Member 1 is stopped and holds a wrong value for the key `k`.
+async fn tampered(flags: &[&str]) -> Result<Growing> {
+    let mut cluster = Growing::found(Kind::Conclave, 3, flags).await?;
+    cluster.ctl(0, &["put", "k", "right"])?;
+    cluster.ctl(0, &["put", "other", "v"])?;
+    // After a compaction the hash covers the current value instead of its history.
+    cluster.ctl(1, &["compaction", "3"])?;
+    agree(&cluster.urls()).await?;
+    let mut server = cluster.members[1].server.take().context("it runs")?;
+    tokio::task::spawn_blocking(move || server.stop()).await??;
+    tamper(&cluster.members[1].data_dir, b"k")?;
+    Ok(cluster)
+}
+
+async fn raise_corrupt(cluster: &Growing, name: &str) -> Result<u64> {
+    let member_id = cluster.id(0, name).await?;
+    let alarm =
+        pb::AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: pb::AlarmType::Corrupt.into() };
+    cluster.client(0).await?.maintenance.alarm(alarm).await?;
+    Ok(member_id)
+}
+
+async fn is_fenced(cluster: &Growing) -> Result<()> {
+    let get = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    let read = eventually("connection", async || cluster.client(1).await).await?.kv.range(get).await;
+    ensure!(read.as_ref().is_err_and(|error| error.message().contains("differs from the majority")), "{read:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_hash_check_makes_an_outvoted_member_repair_itself() -> Result<()> {
+    let mut cluster = tampered(&["--corrupt-check-time=1s"]).await?;
+    cluster.spawn(1)?;
+    let (_, log) = cluster.ended(1).await?;
+    ensure!(log.contains("data-damaged"), "{log}");
+    cluster.ctl(0, &["put", "no", "alarm"])?;
+    cluster.start(1)?;
+    ensure!(cluster.ctl(1, &["get", "k"])?.contains("right"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_fence_ends_streams_and_outlasts_the_alarm_and_a_restart() -> Result<()> {
+    let mut cluster = tampered(&["--self-heal=false"]).await?;
+    cluster.start(1)?;
+    let mut watch = cluster.client(1).await?.watch.watch(tokio_stream::pending()).await?.into_inner();
+    raise_corrupt(&cluster, "m2").await?;
+    let ended = conclave_tests::client::in_time("the end of the watch", watch.message()).await?;
+    ensure!(ended.is_err_and(|error| error.code() == tonic::Code::Unavailable));
+    is_fenced(&cluster).await?;
+    cluster.ctl(0, &["alarm", "disarm"])?;
+    cluster.ctl(0, &["put", "k", "newer"])?;
+    cluster.kill(1)?;
+    cluster.spawn(1)?;
+    is_fenced(&cluster).await?;
+    cluster.ctl(0, &["put", "k", "newest"]).map(drop)
+}
+
+#[tokio::test]
+async fn the_continuous_comparison_fences_too() -> Result<()> {
+    let mut cluster = tampered(&["--self-heal=false"]).await?;
+    cluster.start(1)?;
+    cluster.ctl(0, &["put", "k", "newer"])?;
+    eventually("fence", async || is_fenced(&cluster).await).await
+}
+
+#[tokio::test]
+async fn a_false_alarm_discards_nothing_and_is_cleared_with_its_member() -> Result<()> {
+    let cluster = Growing::found(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
+    cluster.ctl(0, &["put", "k", "right"])?;
+    let id = raise_corrupt(&cluster, "m3").await?;
+    eventually("comparison", async || {
+        cluster.logs().contains("keys match the majority").then_some(()).context("not yet")
+    })
+    .await?;
+    ensure!(cluster.ctl(2, &["get", "k"])?.contains("right"));
+    for command in [
+        &["user", "add", "root:pw"][..],
+        &["auth", "enable"],
+        &["--user=root:pw", "member", "remove", &format!("{id:x}")],
+    ] {
+        cluster.ctl(0, command)?;
+    }
+    eventually("write", async || cluster.ctl(0, &["--user=root:pw", "put", "k", "newer"]).map(drop)).await
+}

@@ -1,0 +1,101 @@
+//! Members that start without a quorum, without their data, or with `--force-new-cluster`.
+
+use std::io::{Read, Write};
+
+use anyhow::{Context, Result, ensure};
+use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
+use conclave_tests::{
+    cluster::{agree, eventually},
+    growing::Growing,
+    process::Kind,
+};
+
+fn http_status(cluster: &Growing, n: usize, path: &str) -> Result<u16> {
+    let (mut stream, mut page) = (std::net::TcpStream::connect(cluster.members[n].client)?, String::new());
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
+    stream.read_to_string(&mut page)?;
+    Ok(page.split(' ').nth(1).context("a status line")?.parse()?)
+}
+
+#[tokio::test]
+async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()> {
+    let mut cluster = Growing::found(Kind::Conclave, 2, &[]).await?;
+    cluster.ctl(0, &["put", "k", "v"])?;
+    let n = cluster.leader().await?;
+    // The leader appends an entry that cannot commit. After the restart it cannot tell whether it had applied it.
+    cluster.kill(1 - n)?;
+    cluster.refused(n, &["--command-timeout=1s", "put", "uncommitted", "v"])?;
+    cluster.kill(n)?;
+    cluster.spawn(n)?;
+    let status = eventually("status", async || {
+        Ok(cluster.client(n).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner())
+    })
+    .await?;
+    ensure!(status.errors.iter().any(|error| error.contains("waiting to catch up")), "{status:?}");
+    let mut client = cluster.client(n).await?;
+    client.admin.info(admin::InfoRequest {}).await?;
+    for (path, code) in [
+        ("/livez", 200),
+        ("/metrics", 200),
+        ("/health?serializable=true", 200),
+        ("/health", 503),
+        ("/readyz/serializable_read", 503),
+    ] {
+        ensure!(http_status(&cluster, n, path)? == code, "{path}");
+    }
+    let get = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    let (range, members, snapshot) = tokio::join!(
+        client.kv.range(get.clone()),
+        client.cluster.member_list(pb::MemberListRequest::default()),
+        async { client.maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await },
+    );
+    for error in [range.err(), members.err(), snapshot.err()] {
+        ensure!(error.as_ref().is_some_and(|error| error.message().contains("is recovering")), "{error:?}");
+    }
+    cluster.start(1 - n)?;
+    ensure!(
+        eventually("read", async || Ok(client.kv.clone().range(get.clone()).await?.into_inner().count)).await? == 1
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<()> {
+    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let added = cluster.add(0, false).await?;
+    cluster.has_started(0, added).await?;
+    cluster.kill(0)?;
+    std::fs::remove_dir_all(&cluster.members[0].data_dir)?;
+    // The second start finds the directory that the first one left.
+    for _ in 0..2 {
+        std::fs::remove_file(cluster.members[0].options.log.as_ref().context("a log")?)?;
+        cluster.spawn(0)?;
+        let (status, log) = cluster.ended(0).await?;
+        ensure!(status.code() == Some(78) && !log.contains("\"leader\"") && !log.contains("ready to serve"), "{log}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
+    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    cluster.ctl(0, &["put", "k", "v"])?;
+    cluster.kill(0)?;
+    cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
+    cluster.spawn(0)?;
+    let (status, log) = cluster.ended(0).await?;
+    ensure!(!status.success() && log.contains("3 of its 3 voters"), "{log}");
+    cluster.members[0].options.flags.pop();
+    cluster.start(0)?;
+    agree(&cluster.urls()).await?;
+
+    (0..3).try_for_each(|n| cluster.kill(n))?;
+    cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
+    cluster.start(0)?;
+    cluster.spawn(1)?;
+    let log = cluster.members[1].options.log.as_ref().context("a log")?;
+    eventually("error from the old member", async || {
+        std::fs::read_to_string(log)?.contains("two histories").then_some(()).context("not yet")
+    })
+    .await
+}
