@@ -276,11 +276,11 @@ impl Api {
                 }
             });
             tokio::select! {
-                            biased;
-                            outcome = within(deadline, work) => outcome,
-                            status = stopping => Err(status),
-            status = self.diverged() => Err(status),
-                        }
+                biased;
+                outcome = within(deadline, work) => outcome,
+                status = stopping => Err(status),
+                status = self.diverged() => Err(status),
+            }
         })
     }
 }

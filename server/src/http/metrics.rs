@@ -278,7 +278,7 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         shared.memory.total() as u64,
     );
     gauge("conclave_disk_free_bytes", "Room on the file system of the data folder.", space.free);
-    gauge("conclave_disk_scarce", "Whether there is too little room, so that growth is refused.", space.scarce.into());
+    gauge("conclave_disk_scarce", "Whether this member is low on disk space (1) or not (0).", space.scarce.into());
     gauge("conclave_disk_total_bytes", "Size of the file system of the data folder.", space.total);
     text.single(
         "etcd_debugging_mvcc_current_revision",

@@ -43,13 +43,7 @@ impl<Io: LogIo> RaftThread<Io> {
             (Some(true), true) => clear(Alarm::DISKS_FULL, &view),
             _ => clear(alarms.into_iter().find(|alarm| roster.borrow().removed.contains(&alarm.member))?, &view),
         };
-        let mut entry = super::encode::entry(
-            self.shared.identity,
-            super::Ticket(0),
-            self.driver.standing().term,
-            Default::default(),
-            command,
-        );
+        let mut entry = self.shared.entry(self.driver.standing().term, Default::default(), command);
         entry.header.get_or_insert_default().caller = caller;
         Some(Input::ProposeAsLeader(vec![entry.encode_to_vec().into()]))
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::Prepared;
+use super::{Prepared, volume::Volume};
 use crate::{
     mutants::{self, Mutant},
     types::MemberId,
@@ -14,7 +14,7 @@ use crate::{
 /// Members redial a lost peer at least once a second. The rest is for the handshake.
 const BOOTSTRAP_DELAY: Duration = Duration::from_millis(1_500);
 
-impl Prepared {
+impl<V: Volume> Prepared<V> {
     /// How long to listen for former peers, if this start would create a cluster of one.
     #[must_use]
     pub fn bootstrap_delay(&self) -> Option<Duration> {

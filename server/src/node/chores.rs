@@ -23,7 +23,6 @@ const ALARM_MS: u64 = 1_000;
 
 /// See the top of this file.
 pub struct Chores {
-    member: MemberId,
     publisher: Publisher,
     versions: Versions,
     compactor: Option<Compactor>,
@@ -43,7 +42,7 @@ impl Chores {
         downgrade_check_ms: u64,
     ) -> Self {
         let versions = Versions::new(member, level, downgrade_check_ms);
-        Self { member, publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0, corrupt: None }
+        Self { publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0, corrupt: None }
     }
 
     pub(super) fn found_corrupt(&mut self, member: MemberId) {

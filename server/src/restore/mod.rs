@@ -54,4 +54,4 @@ pub use folder::{Restore, RestoreFailed, Restored, Stage};
 pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 pub use recover::{RecoverFailed, Recovered, Recovery};
 pub use source::Source;
-pub use survivors::{OldPeer, PeerState};
+pub use survivors::{OldPeer, PeerState, ensure_cluster_is_dead};

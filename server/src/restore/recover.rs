@@ -139,10 +139,7 @@ impl Recovery {
     /// # Errors
     /// If the cluster has a leader, or could elect one with this member.
     pub fn check_peers(&mut self, known: &BTreeMap<MemberId, PeerState>) -> Result<Vec<OldPeer>, RecoverFailed> {
-        let peers = survivors::probe(self.members.iter().filter(|member| member.id != self.old.member), known);
-        if let Some(why) = survivors::sign_of_life(&peers, self.old.cluster) {
-            return Err(RecoverFailed::Alive { why, peers });
-        }
+        let peers = survivors::ensure_cluster_is_dead(self.old.cluster, &self.members, self.old.member, known)?;
         self.checked = true;
         Ok(peers)
     }

@@ -5,10 +5,12 @@ use std::{
     fmt,
     io::{ErrorKind, Read},
     net::{TcpStream, ToSocketAddrs},
+    os::unix::net::UnixStream,
     thread,
     time::Duration,
 };
 
+use super::RecoverFailed;
 use crate::{
     members::{Joined, Member},
     mutants::{self, Mutant},
@@ -53,11 +55,25 @@ impl fmt::Display for OldPeer {
     }
 }
 
-/// Probes the peer URLs of the members whose state is not `known`.
-pub(super) fn probe<'a>(
-    others: impl Iterator<Item = &'a Member>,
+/// Checks that the member `own` may abandon its cluster, and returns the other members.
+///
+/// # Errors
+/// If the cluster has a leader, or could elect one with this member.
+pub fn ensure_cluster_is_dead(
+    cluster: ClusterId,
+    members: &[Member],
+    own: MemberId,
     known: &BTreeMap<MemberId, PeerState>,
-) -> Vec<OldPeer> {
+) -> Result<Vec<OldPeer>, RecoverFailed> {
+    let peers = probe(members.iter().filter(|member| member.id != own), known);
+    match sign_of_life(&peers, cluster) {
+        Some(why) => Err(RecoverFailed::Alive { why, peers }),
+        None => Ok(peers),
+    }
+}
+
+/// Probes the peer URLs of the members whose state is not `known`.
+fn probe<'a>(others: impl Iterator<Item = &'a Member>, known: &BTreeMap<MemberId, PeerState>) -> Vec<OldPeer> {
     let one = &|member: &Member| {
         let dial = || member.peer_urls.iter().find(|url| listens(url)).cloned().map(PeerState::Listening);
         let state = known.get(&member.id).cloned().or_else(dial).unwrap_or(PeerState::Unreachable);
@@ -71,6 +87,9 @@ pub(super) fn probe<'a>(
 
 fn listens(url: &str) -> bool {
     let address = url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/');
+    if url.starts_with("unix") {
+        return UnixStream::connect(address).is_ok();
+    }
     address.to_socket_addrs().into_iter().flatten().any(|address| {
         let Ok(mut stream) = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) else { return false };
         match stream.set_read_timeout(Some(HANG_UP_TIMEOUT)).and_then(|()| stream.read(&mut [0])) {
@@ -81,7 +100,7 @@ fn listens(url: &str) -> bool {
 }
 
 /// Why the old cluster must not be abandoned, if it has a leader or could elect one together with this member.
-pub(super) fn sign_of_life(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
+fn sign_of_life(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
     let serving = |has_leader| PeerState::Serving { cluster, has_leader };
     if peers.iter().any(|peer| peer.state == serving(true)) {
         return Some(format!("cluster {:x} is alive: it has a leader", cluster.0));
@@ -138,6 +157,11 @@ mod tests {
         };
         let [member, proxy] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         assert!(check(&member).is_some());
+        let dir = tempfile::tempdir().unwrap();
+        let url = format!("unix://{}/peer", dir.path().display());
+        assert!(!listens(&url));
+        let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("peer")).unwrap();
+        assert!(listens(&url));
         thread::scope(|scope| {
             scope.spawn(|| drop(proxy.accept()));
             assert_eq!(check(&proxy), None);

@@ -22,7 +22,7 @@ use crate::{
         log::RealIo,
     },
     peer::ListenSocket,
-    restore::{EtcdDir, Stage},
+    restore::{EtcdDir, Stage, ensure_cluster_is_dead},
 };
 use election::Outcome;
 
@@ -74,11 +74,13 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
     }
     let conversion = begun.unwrap_or(current);
     conversion.write(&dir)?;
-    let (_, own) = etcd.wal.ids();
+    let (cluster, own) = etcd.wal.ids();
     if !etcd.membership.members.iter().any(|member| member.id == own) {
         return Err(format!("member {:x} was removed from its cluster, or never finished joining it", own.0));
     }
     if config.forced.new_cluster {
+        ensure_cluster_is_dead(cluster, &etcd.membership.members, own, &Default::default())
+            .map_err(|error| error.to_string())?;
         let others = etcd.membership.members.extract_if(.., |member| member.id != own);
         etcd.membership.removed.extend(others.map(|member| member.id));
     } else if elect(config, listeners, &etcd, conversion).await? == Outcome::Join {

@@ -18,8 +18,8 @@ use tokio::{
 };
 
 use crate::{
-    config::{Config, Endpoint},
     alarm::{Alarm, Kind},
+    config::{Config, Endpoint},
     failure::Failure,
     members, mvcc,
     node::{self, Handle},
