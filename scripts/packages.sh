@@ -31,6 +31,14 @@ skip() {
   exit 0
 }
 
+# Default virtual CPUs lack SSE4.2 and PCLMUL.
+if [ "$(uname -m)" = x86_64 ]; then
+  scripts/setup.sh qemu
+  for program in conclave conclavectl conclave-operator kubectl-conclave; do
+    qemu-x86_64 -cpu qemu64 "$programs/$program" --help >/dev/null || fail "$program does not run on baseline x86-64"
+  done
+fi
+
 # Not compressed, which takes most of the time: what is tried is inside.
 export DPKG_DEB_COMPRESSOR_TYPE=none
 pack() { scripts/release.sh "$programs" "$work/$1" 2>"$work/log" || fail "$(cat "$work/log")"; }

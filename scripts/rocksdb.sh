@@ -2,7 +2,7 @@
 # Compiles RocksDB once into a user cache and prints the folder of the archive on stdout.
 #
 # The crate's own build script compiles 341 files one by one, about 25 CPU minutes. The same sources, with the same
-# defines, in a few unity units take about 5 (figures: docs/decisions). The result is linked by ROCKSDB_LIB_DIR.
+# defines, in a few unity units take about 5. The result is linked by ROCKSDB_LIB_DIR.
 # The folder is named by what went into it, so another compiler, crate version or flag gives another folder, and
 # deleting it is always safe.
 set -euo pipefail
@@ -17,15 +17,13 @@ crates=$(scripts/crates.sh librocksdb-sys lz4-sys)
 { read -r source_dir; read -r lz4; } <<<"$crates"
 lz4=$lz4/liblz4/lib
 
+# No CPU extensions, so that the binary runs on any processor. RocksDB would use them for CRC-32C, which here covers only its
+# manifest: its write-ahead log is off, and tables use XXH3. The Raft log's checksum selects its instructions at run time.
 flags=(-std=c++20 -O2 -g0 -fPIC -ffunction-sections -fdata-sections -w -include cstdint
   -I"$source_dir/rocksdb/include" -I"$source_dir/rocksdb" -I"$source_dir" -I"$lz4"
   -DLZ4=1 -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
   -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
   -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
-case $(uname -m) in
-  x86_64) flags+=(-msse4.2 -mpclmul) ;;
-  aarch64) flags+=(-march=armv8-a+crc+aes+crypto) ;;
-esac
 
 command -v "$cxx" >/dev/null || { say "no $cxx: run scripts/setup.sh build"; exit 1; }
 name=$(printf '%s\n' "$(basename "$source_dir")" "$("$cxx" --version | head -n 1)" "$units" "${flags[@]##*/}" | sha256sum | cut -c1-16)
