@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All tests that are not marked as long. Arguments go to cargo test.
+# Runs the tests of `make test`. Arguments go to cargo test.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -7,4 +7,6 @@ cd "$(dirname "$0")/.."
 scripts/setup.sh chaos
 # Tests start the real binary: built first, so that no test's time holds its build.
 cargo build --locked --workspace --bin conclave --bin conclavectl
+programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
+export CONCLAVE_BIN=${CONCLAVE_BIN:-$programs/conclave} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-$programs/conclavectl}
 cargo test --locked --workspace "$@"

@@ -1,16 +1,28 @@
 #!/usr/bin/env bash
-# The long proofs. What this finds and `make test` does not is rare, and worth the wait.
-# Arguments name the proofs to run, in that order and without the lint; none means all.
+# Runs the suites of `make verify` with a fixed seed or, with --soak, those of `make soak` with a fresh one.
+# Further arguments select suites from either list.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-[ $# != 0 ] || scripts/lint.sh
 . scripts/env.sh
 . scripts/env-oracle.sh
 
-# The rest has its turn in another order each time, so that on a slow machine, where the gate sets an end
-# (CONCLAVE_VERIFY_UNTIL, seconds since 1970), nothing is left out for ever.
-CONCLAVE_SEED=${CONCLAVE_SEED:-$(date +%s)}
-export CONCLAVE_SEED
+verify=(lint dependencies charts compat faults)
+soak=(long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages fuzz sanitize)
+
+suites=("${verify[@]}") seed=1
+if [ "${1:-}" = --soak ]; then
+  suites=("${soak[@]}") seed=$(date +%s)
+  shift
+fi
+[ $# = 0 ] || suites=("$@")
+export CONCLAVE_SEED=${CONCLAVE_SEED:-$seed}
+
+prove_lint() { scripts/lint.sh; }
+prove_charts() { scripts/charts.sh; }
+prove_compat() { scripts/test.sh --test compat; }
+prove_faults() { scripts/test.sh --test faults; }
+prove_fuzz() { scripts/fuzz.sh; }
+prove_sanitize() { scripts/sanitize.sh; }
 
 # Advisories need a database that not every machine can fetch: checked where one is present.
 prove_dependencies() {
@@ -24,7 +36,7 @@ prove_dependencies() {
 
 # Tests marked `#[ignore = "long: …"]`.
 prove_long_tests() {
-  cargo test --locked --workspace -- --ignored
+  scripts/test.sh --lib --bins --test '*' -- --ignored
 }
 
 # What threads hand over to each other, in thousands of orders in which they may run.
@@ -74,7 +86,6 @@ prove_differential() {
 
 # Operator and cluster by their charts, on a real Kubernetes of three nodes.
 prove_kubernetes() {
-  scripts/charts.sh
   scripts/lab.sh lab --only charts
 }
 
@@ -91,18 +102,15 @@ prove_packages() {
   scripts/packages.sh "${CARGO_TARGET_DIR:-target}/debug"
 }
 
-proofs=(dependencies long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages)
-for proof in "$@"; do
-  if ! declare -F "prove_$proof" >/dev/null; then
-    echo "there is no proof \`$proof\`; there are: ${proofs[*]}" >&2
+for suite in "${suites[@]}"; do
+  if ! declare -F "prove_$suite" >/dev/null; then
+    echo "unknown suite '$suite'; choose from: ${verify[*]} ${soak[*]}" >&2
     exit 2
   fi
 done
-for proof in ${*:-$(shuf --echo "${proofs[@]}" --random-source=<(yes "$CONCLAVE_SEED"))}; do
-  if [ "$(date +%s)" -ge "${CONCLAVE_VERIFY_UNTIL:-9999999999}" ]; then
-    echo "no time left on this machine for: $proof"
-    continue
-  fi
-  "prove_$proof"
-  echo "step passed: $proof, seed $CONCLAVE_SEED"
+for suite in "${suites[@]}"; do
+  echo "running $suite with CONCLAVE_SEED=$CONCLAVE_SEED"
+  started=$SECONDS
+  "prove_$suite"
+  echo "suite passed: $suite in $((SECONDS - started)) s"
 done

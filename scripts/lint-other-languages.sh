@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Lints the shell, Python and Go files that scripts/lint-exempt does not list, and type-checks Python outside tests.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+linters=$(scripts/setup.sh linters)
+go=$(scripts/setup.sh oracle)
+
+files() {
+  git ls-files --cached --others --exclude-standard -- "$@" | sort | comm -23 - <(sort scripts/lint-exempt)
+}
+
+files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
+files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
+files '*.py' ':!*tests/*' | xargs -r "$linters/mypy" --strict --cache-dir=/dev/null
+files '*.go' | xargs -r dirname | sort -u | xargs -r -I{} "$go" -C {} vet .
+
+javascript=$(files '*.js' '*.mjs')
+if [ -n "$javascript" ]; then
+  echo "lint: add a JavaScript linter to $0 for: $javascript" >&2
+  exit 1
+fi
