@@ -1,7 +1,7 @@
 //! The server's side of HTTP/2 (RFC 9113) and HPACK (RFC 7541), with all calls of a connection in one task.
 //!
 //! A general library gives each stream a task and shares the connection between them under a lock; for a call that takes a few
-//! microseconds, that is most of its cost (`docs/decisions/036-own-http2.md`). Here [`serve`] takes *turns*: it reads what has
+//! microseconds, that is most of its cost (`docs/decisions/transport.md`). Here [`serve`] takes *turns*: it reads what has
 //! come, polls the calls that were opened or woken, and writes all that they said at once. Requests and responses are those of the
 //! crate `http`, so the same handlers run behind hyper.
 //!

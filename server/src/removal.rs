@@ -2,7 +2,7 @@
 //!
 //! A file system that tells its disk of free space (`discard`) does so for all of a file at once, and whoever syncs
 //! anything meanwhile waits: half a second for 700 MB. So a file loses its name at once, and its length bit by bit
-//! (decision 040). Nothing waits here where space is short, and a process that ends leaves nothing behind.
+//! (`docs/decisions/background-work.md`). Nothing waits here where space is short, and a process that ends leaves nothing behind.
 
 use std::{
     fs::{self, File, OpenOptions},

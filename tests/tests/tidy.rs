@@ -477,7 +477,7 @@ fn links_of_the_docs_resolve() {
 /// Who reads that something is shown wants to find by what.
 #[test]
 fn tests_that_pages_name_are_there() {
-    let pages = ["docs/guarantees.md", "docs/threat-model.md", "docs/defects.md"]
+    let pages = ["docs/guarantees.md", "docs/threat-model.md"]
         .map(|page| fs::read_to_string(root().join(page)).expect("UTF-8"));
     let (page, sources) = (pages.concat(), sources());
     let named: Vec<_> = page.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect();

@@ -2,7 +2,7 @@
 //!
 //! *Invariants*
 //! - These recipes know no socket, clock, task or runtime. Each is a state machine that goes on when it is polled, and the
-//!   simulator runs them as they ship, in its one thread (`docs/decisions/035-recipes-behind-one-door.md`).
+//!   simulator runs them as they ship, in its one thread (`docs/decisions/leases-and-locks.md`).
 //! - A write names what it was decided upon, so one that arrives late does no harm. No write reads: an answer that is told a second
 //!   time has no values.
 //!

@@ -42,7 +42,7 @@ const MAX_RELEASED: usize = 1_024;
 const LINGER: Duration = Duration::from_secs(2);
 
 /// With so many waiting by way of one runtime a line does not run empty while places gather, and for how long they do
-/// (`docs/decisions/030-handing-on-a-lock.md`).
+/// (`docs/decisions/leases-and-locks.md`).
 const CROWD: usize = 3;
 const GATHER: Duration = Duration::from_millis(1);
 

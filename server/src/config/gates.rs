@@ -59,7 +59,7 @@ pub(super) const GATES: [Gate; 9] = [
     // Off: a renewal waits until the leader has applied what was committed before it (`node::lease_desk`).
     always("FastLeaseKeepAlive", true),
     acts("InitialCorruptCheck"),
-    // On: what is left of a lease outlives its leader, and restarts (docs/decisions/009-leases-across-leaders.md).
+    // On: what is left of a lease outlives its leader, and restarts (docs/decisions/leases-and-locks.md).
     always("LeaseCheckpoint", false),
     always("LeaseCheckpointPersist", false),
     // On: expired leases are revoked whatever else waits.

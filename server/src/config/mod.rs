@@ -77,7 +77,7 @@ use flags::{Flag, Standing};
 use gates::Gates;
 use parse::Given;
 
-/// Who speaks HTTP/2 with clients. Both serve the same handlers under the same limits (`docs/decisions/036-own-http2.md`).
+/// Who speaks HTTP/2 with clients. Both serve the same handlers under the same limits (`docs/decisions/transport.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Http2 {
     /// Ours.

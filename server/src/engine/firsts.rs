@@ -1,7 +1,7 @@
 //! What the writer found where it asked for the first entry from some key on.
 //!
 //! Each key that is created or deleted asks so for its piece of the count index. There are few pieces and each is overwritten all the
-//! time, so the store would search thousands of versions for what the writer wrote there itself (decision 044).
+//! time, so the store would search thousands of versions for what the writer wrote there itself (`docs/decisions/storage.md`).
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,7 @@
 //! Many keys of one family, read together.
 //!
 //! Leases that end together, and often their keys, are neighbours. To step from one to the next costs a fraction of looking each up in
-//! the index and a block of every table (decision 043). So a cursor reads them for as long as they turn out to be neighbours, and the rest
+//! the index and a block of every table (`docs/decisions/storage.md`). So a cursor reads them for as long as they turn out to be neighbours, and the rest
 //! is looked up.
 
 use std::borrow::Cow;

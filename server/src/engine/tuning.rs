@@ -1,5 +1,5 @@
 //! RocksDB's settings, and where each number comes from. The figures are those of
-//! `docs/decisions/001-storage-layout.md` unless another reason is given.
+//! `docs/decisions/storage.md` unless another reason is given.
 
 use std::{
     ffi::{CStr, CString},
@@ -23,7 +23,7 @@ use crate::types::Revision;
 const SMALLEST_MEMTABLE: usize = 256 << 10;
 
 /// What flushes and compactions write in a second, at most: RocksDB goes down to a twentieth of it while that is enough, and
-/// up by a twentieth at a time, every hundredth time that it hands out room. See `docs/decisions/028-even-writes.md`.
+/// up by a twentieth at a time, every hundredth time that it hands out room. See `docs/decisions/storage.md`.
 const MOST_WRITTEN: i64 = 2_000_000_000;
 /// Room is handed out for so many microseconds at once, so what clients wait for stands behind little on the disk.
 const HANDED_OUT_US: i64 = 2_000;
@@ -86,7 +86,7 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     let named = match family {
         // Of keys that are read together, as those of leases that end, each is looked for from where the one before it was found.
         Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
-        // Few keys, overwritten all the time: a version goes in beside the last one without a search (decision 044).
+        // Few keys, overwritten all the time: a version goes in beside the last one without a search (`docs/decisions/storage.md`).
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
         _ => "",
     };
@@ -108,7 +108,7 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         settings.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         // And every delete: a file with 512 deletes in a row of 1,024 entries, or half of it deletes, is compacted soon.
         settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
-        // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (decision 044).
+        // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (`docs/decisions/storage.md`).
         settings.set_memtable_whole_key_filtering(true);
         settings.set_memtable_prefix_bloom_ratio(0.03);
     }
@@ -157,7 +157,7 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
         _ => 4 << 10,
     });
     if family == Family::Cur {
-        // A block has hundreds of small keys, and each step of a search among them waits for memory (decision 044).
+        // A block has hundreds of small keys, and each step of a search among them waits for memory (`docs/decisions/storage.md`).
         table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
         table.set_block_restart_interval(8);
     }

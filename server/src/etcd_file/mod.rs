@@ -14,7 +14,7 @@
 //!
 //! *Not here*: data folders (`restore`), the stream and its pace (`api`, `node`).
 //!
-//! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/032-etcds-file.md`.
+//! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/backups.md`.
 
 mod bolt;
 mod schema;

@@ -5,7 +5,7 @@
 //! which one is synced while the other is applied (decisions 038, 042 and 043).
 //!
 //! All that only hides commits. Where applying itself cannot keep the pace, as on a slow processor or with many keys on each lease, larger
-//! commands would end nothing sooner and hold writes up for longer. So they do not grow for what is lost by applying (decision 044).
+//! commands would end nothing sooner and hold writes up for longer. So they do not grow for what is lost by applying (`docs/decisions/background-work.md`).
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! later change begins at any later one of the same life of the key: at the current version, or at the first that `idx`
 //! names. `idx` names every deletion, without which a life could not be entered, and one overwrite in [`STRIDE`], so that
 //! the way is short however often the key was written since. All of them would cost each overwrite a third insertion into a
-//! memtable, which is what a put costs most (`docs/decisions/022-sparse-index-of-the-past.md`).
+//! memtable, which is what a put costs most (`docs/decisions/storage.md`).
 //!
 //! A read of the past can lose a race: a compaction that was applied after the view was taken lets history go, and a
 //! view does not keep it (see [`crate::engine::Engine::drop_history`]). It may then find an `idx` entry without its

@@ -22,7 +22,7 @@ use crate::{
     types::Revision,
 };
 
-/// Sent at once, between two rests. The thread that serves clients passes each piece on, and they wait for that (decision 042).
+/// Sent at once, between two rests. The thread that serves clients passes each piece on, and they wait for that (`docs/decisions/background-work.md`).
 const PIECE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! until its disk is done with one. None waits longer than [`GATHER_MS`], so where network and disk are slower than that,
 //! batches still follow each other before the first is done. Who is alone does not wait at all: its log gathers by itself.
 //!
-//! What it gains is measured by `make bench` with three members: `docs/decisions/016-gathering-and-recent-values.md`.
+//! What it gains is measured by `make bench` with three members: `docs/decisions/replication.md`.
 
 use super::{message::Message, proposals::MAX_MESSAGE_BYTES};
 use crate::types::LogIndex;

@@ -6,10 +6,10 @@
 //! Whatever is contended, a disk, a processor or a link, makes a piece take longer, and the rest with it.
 //!
 //! That alone knows no end: where cores and disk are busy a piece mostly waits its turn, and that wait is multiplied too
-//! (decision 039). A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
+//! (`docs/decisions/background-work.md`). A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
 //!
 //! A low priority does not take a thread off its core at once: who wakes may wait for the end of its time slice, and a put wakes some
-//! ten threads in a row. So within a piece the work offers its core again and again, if it can afford to (decision 041).
+//! ten threads in a row. So within a piece the work offers its core again and again, if it can afford to (`docs/decisions/background-work.md`).
 
 use std::{
     thread,

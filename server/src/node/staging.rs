@@ -6,7 +6,7 @@
 //! ```
 //! There is one archive at a time. `partial` may hold anything after a crash: what is whole of it is found out by reading
 //! it, and is *written again* before it counts, because a sync that failed in an earlier life leaves its pages readable
-//! and clean (`docs/decisions/006-append-only-log.md`). `staged` is believed to be there as `log`'s marks believe what
+//! and clean (`docs/decisions/storage.md`). `staged` is believed to be there as `log`'s marks believe what
 //! was synced before them, and is still checked block by block whenever it is read.
 //!
 //! *Invariants*

@@ -262,7 +262,7 @@ impl World {
     fn wipe(&mut self, member: usize) {
         // A newcomer that never ran has promised nothing, and comes with another folder like any other.
         let ran = self.machines[member].initialised || !self.machines[member].place.newcomer;
-        // Who founded a cluster alone has nobody to ask on an empty disk, and begins one of its own again (decision 019).
+        // Who founded a cluster alone has nobody to ask on an empty disk, and begins one of its own again (`docs/decisions/membership.md`).
         let asks = self.first.len() > 1 || self.machines[member].place.newcomer;
         if !ran || !asks || !self.may_lose_a_disk(member) {
             return;

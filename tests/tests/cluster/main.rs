@@ -7,6 +7,7 @@ mod data;
 mod discovery;
 mod divergence;
 mod generated;
+mod guides;
 mod leadership;
 mod locks;
 mod membership;

@@ -176,7 +176,7 @@ impl<Io: LogIo> Core<Io> {
     /// Whether a member has enough of the log to vote; None: this leader knows nothing of it.
     ///
     /// One that puts an archive in has all that the archive covers, but takes few entries or none until that is done. A quorum that
-    /// needed it would wait as long (decision 041).
+    /// needed it would wait as long (`docs/decisions/membership.md`).
     pub(in crate::node) fn is_ready(&self, member: MemberId) -> Option<bool> {
         let raft = &self.raw.raft;
         let (theirs, ours) = (raft.prs().get(member.0)?.matched, raft.prs().get(raft.id)?.matched);
