@@ -151,7 +151,7 @@ errors! {
     StreamCustomSort => Unimplemented, "RangeStream does not support custom sort orders";
     IdempotencyKeyTooLong => InvalidArgument, "conclave: idempotency key is longer than 256 bytes";
     IdempotencyKeyReused => InvalidArgument, "conclave: idempotency key was given to another request";
-    AppliedReplyTooLarge => ResourceExhausted, "conclave: the request was applied, but its response exceeds --max-reply-bytes; do not repeat it, and read the keys in pages";
+    AppliedReplyTooLarge => ResourceExhausted, "conclave: the request was applied, but its response exceeds --max-reply-bytes or its share of --max-client-memory-bytes; do not repeat it, and read the keys in pages";
     AppliedReplyTooSlow => ResourceExhausted, "conclave: the transaction was applied, but its ranges took more than 3 seconds to read; do not repeat it, and read the keys separately";
     TxnReplyTooLarge => ResourceExhausted, "conclave: the ranges of this transaction exceed --max-reply-bytes; use fewer or smaller ranges";
     LockHeld => FailedPrecondition, "conclave: somebody else has the lock";

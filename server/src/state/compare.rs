@@ -6,6 +6,7 @@
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
     ptr,
 };
 
@@ -22,8 +23,6 @@ use crate::{
     types::{LeaseId, Revision},
 };
 
-/// Keys in the first read of a range; most compares that fail do so at the first key. Each further read is twice as long.
-const FIRST_READ_KEYS: usize = 16;
 /// Single-key compares that are looked up one by one, which is cheapest for ordinary transactions.
 const MAX_LOOKUPS: usize = 128;
 
@@ -63,7 +62,7 @@ fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
     let mut held = holds_without_keys(compare);
     scan(read, at, KeyRange::One(compare.key.clone()), |version| {
         held = satisfies(compare, version);
-        false
+        true
     });
     held
 }
@@ -75,14 +74,10 @@ fn holds_without_keys(compare: &Compare) -> bool {
 
 /// Visits the keys of a range until `visit` returns false.
 fn scan(read: &impl Read, at: Position, range: KeyRange, mut visit: impl FnMut(&VersionRef<'_>) -> bool) {
-    let mut query = Query { limit: FIRST_READ_KEYS, ..Query::all(range) };
-    let mut wanted = true;
-    while wanted {
-        let next = mvcc::piece(read, at, &query, &mut |version| wanted = wanted && visit(&version));
-        let Some(next) = next.expect("the current revision is always readable") else { return };
-        query.range = query.range.at_or_above(next);
-        query.limit = query.limit.saturating_mul(2);
-    }
+    let scanned = mvcc::piece_while(read, at, &Query::all(range), &mut |version| {
+        if visit(&version) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    scanned.expect("the current revision is always readable");
 }
 
 fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {

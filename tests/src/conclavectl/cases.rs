@@ -324,6 +324,7 @@ etcdctl 3.7.1, and it serves etcd clusters as well. `conclavectl help COMMAND` s
 - `backup create|run|list|verify|fetch|restore|prune`: backups in a folder, S3, GCS or Azure, also on a schedule and with
   retention (`docs/operations/backup.md`).
 - `debug identity|hard-state|log|store DATA`: what lies in a stopped member's data folder, by the code that a start runs; nothing is written.
+- `debug skip-entry`: skips a log entry that stops every member (`docs/operations/skip-entry.md`).
 - `lock NAME -- PROGRAM` stops the program, with all that it started, before somebody else can have the lock; `lock` and `elect` without a
   program end then. See [Locks](#locks).
 - `quota`: what may lie below a prefix (`docs/operations/quota.md`).
