@@ -42,6 +42,9 @@ pub enum Mutant {
     ReplyFromEarlierBoot,
     /// Start-up does not install a snapshot that Raft accepted just before a crash.
     StartSkipsSnapshot,
+    /// A member campaigns while a committed membership change is unapplied. Both Conclave and raft-rs prevent this, so the
+    /// mutant removes the first check and blinds the second as [`Mutant::ShortLogRead`] does.
+    StaleCampaign,
     /// A read of the Raft log stops where the entries on disk end and those in memory begin.
     ShortLogRead,
     /// A restarted member serves clients from its last flush.
@@ -183,6 +186,7 @@ impl Mutant {
         Self::RecoversAlone,
         Self::ReplyFromEarlierBoot,
         Self::StartSkipsSnapshot,
+        Self::StaleCampaign,
         Self::ShortLogRead,
         Self::ServesBeforeReplay,
         Self::BootstrapsAgain,

@@ -47,6 +47,51 @@ fn a_cluster_comes_back_when_all_lose_their_last_batch() {
     assert!(all.acknowledged > 1_000, "{} writes were acknowledged", all.acknowledged);
 }
 
+/// Runs a few seeds with only the faults that `enable` turns on.
+fn with_faults(members: usize, enable: fn(Options) -> Options) -> Counts {
+    let mut all = Counts::default();
+    for seed in 1..=4 {
+        let quiet = World::new(seed, Some(members), false).options().healed();
+        let options = Options { calm_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
+        all.add(&World::of(seed, enable(options), false).run(RUN_MS).0);
+    }
+    print!("{}", all.report());
+    all
+}
+
+#[test]
+fn members_restart_with_long_unapplied_logs_while_clients_read() {
+    let all = with_faults(3, |quiet| Options { apply_stalls: true, changes: true, ..quiet });
+    assert!(all.long_replays > 0 && all.replays_with_changes > 0);
+    assert!(all.startup_reads > all.first_starts, "clients also read during restarts");
+}
+
+#[test]
+fn an_emptied_member_with_its_original_flags_is_rejected() {
+    assert!(with_faults(3, |quiet| Options { wipes: true, ..quiet }).emptied_refused > 0);
+    let grown = with_faults(1, |quiet| Options { wipes: true, changes: true, calm_ms: 100, ..quiet });
+    assert!(grown.emptied_founders_rejected > 0);
+}
+
+#[test]
+fn one_full_disk_does_not_stop_writes() {
+    let all = with_faults(3, |quiet| Options { full_disks: true, ..quiet });
+    assert!(all.full_disk_exits > 0 && all.writes_beside_full_disk > 100);
+    assert_eq!((all.alarms_raised, all.refused_by_alarms), (0, 0));
+}
+
+#[test]
+fn forced_recovery_is_rejected_beside_a_live_quorum() {
+    assert!(with_faults(3, |quiet| Options { forced_recoveries: true, ..quiet }).forced_recoveries_rejected > 0);
+}
+
+#[test]
+fn members_recover_from_corrupt_logs_and_stores() {
+    let all = with_faults(3, |quiet| Options { crashes: true, rot: true, calm_ms: 1_500, ..quiet });
+    assert!(all.rotten > 0 && all.stores_corrupted > 0);
+    assert_eq!(all.recovered, all.rotten + all.stores_corrupted);
+}
+
 fn with_recipes(seeds: std::ops::Range<u64>) {
     let mut all = Counts::default();
     for seed in seeds {

@@ -20,7 +20,7 @@ use rand::RngExt;
 
 use super::{
     commands,
-    oracle::{collect, hashed},
+    oracle::{collect, everything, hashed},
     schedule::{Task, Thread},
     seen::{Answer, Call, Op, PastRead, Renewed, Seen, Watch},
     trace::kind,
@@ -62,6 +62,10 @@ pub(super) enum Asked {
     Read {
         op: Op,
         range: KeyRange,
+    },
+    /// A serializable read of all keys that arrives while the member starts.
+    EarlyRead {
+        op: Op,
     },
     /// More time for a lease, or less.
     Lease {
@@ -247,6 +251,12 @@ impl World {
         self.submit(Pending { by: Asker::Client(client), member, asked: Asked::Read { op, range } });
     }
 
+    pub(super) fn read_during_start(&mut self, member: usize) {
+        let op = self.number();
+        self.see(&Seen::Called(op, Call::Read { range: everything(), linearizable: false }));
+        self.submit(Pending { by: Asker::Nobody, member, asked: Asked::EarlyRead { op } });
+    }
+
     fn renew(&mut self, client: usize, member: usize) {
         let (lease, wish) = (self.leases.any(&mut self.rng), LeaseWish::Renew { stream: 0 });
         let asked = Asked::Lease { lease, wish, called: self.clocks() };
@@ -307,7 +317,7 @@ impl World {
                 Asker::Client(client) => self.clients[client].again = Some(write),
                 _ => unreachable!("only clients repeat requests"),
             },
-            Asked::Read { op, .. } | Asked::Members { op } => self.see(&Seen::Lost(op)),
+            Asked::Read { op, .. } | Asked::EarlyRead { op } | Asked::Members { op } => self.see(&Seen::Lost(op)),
             Asked::Lease { .. } | Asked::Who(_) => {}
         }
         self.go_on(pending.by, false);
@@ -354,6 +364,7 @@ impl World {
 
     /// Answers a read from a view, if who asks may have it by the rights that stand there.
     pub(super) fn show(&mut self, by: Asker, member: usize, op: Op, view: &ReadView, range: KeyRange) {
+        self.see(&Seen::Served(self.machines[member].id, view.applied));
         let caller = self.caller(by, member);
         if self.may_read(by, view, &range, caller.as_ref()) {
             let (revision, kvs) = found(view, range);

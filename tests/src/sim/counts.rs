@@ -61,6 +61,17 @@ counts! {
     rotten: "logs that lost what was synced", seldom;
     recovering: "starts that noticed it, and asked the others", seldom;
     recovered: "members that recovered", seldom;
+    stores_corrupted: "stores that could not be opened", seldom;
+    apply_stalls: "stalls of the apply stage", always;
+    long_replays: "restarts with at least 50 unapplied entries", always;
+    replays_with_changes: "restarts with several unapplied membership changes", seldom;
+    startup_reads: "reads sent during start-up and answered after the replay", always;
+    full_disks: "full disks", always;
+    full_disk_exits: "exits and failed starts because of a full disk", seldom;
+    writes_beside_full_disk: "writes acknowledged while one disk was full", many;
+    forced_recoveries_rejected: "forced recoveries rejected beside a live quorum", seldom;
+    emptied_founders_rejected: "emptied sole initial members rejected by their grown cluster", rarely;
+    emptied_founders_unreached: "emptied sole initial members that no peer reached in time", rarely;
     first_starts: "first starts", always;
     wiped: "disks exchanged for empty ones", seldom;
     emptied_refused: "members with an emptied disk, turned away by the others", seldom;

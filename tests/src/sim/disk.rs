@@ -69,6 +69,8 @@ struct State {
     folders: BTreeMap<String, Folder>,
     life: u64,
     dead: bool,
+    /// No file can grow.
+    full: bool,
     calls: u64,
     plan: Option<(u64, Fault)>,
     /// The process dies in the next sync of this folder.
@@ -140,6 +142,16 @@ impl SimDisk {
     /// Plans one fault at the given call, counted as [`SimDisk::calls`] counts them.
     pub fn plan(&self, call: u64, fault: Fault) {
         self.state().plan = Some((call, fault));
+    }
+
+    /// While the disk is full, a write that would grow a file fails with ENOSPC.
+    pub fn set_full(&self, full: bool) {
+        self.state().full = full;
+    }
+
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.state().full
     }
 
     pub fn forget_plan(&self) {
@@ -479,6 +491,9 @@ impl LogIo for SimFolder {
 
     fn write_at(&self, file: &SimFile, offset: u64, buf: &[u8]) -> io::Result<()> {
         let (mut state, fault) = self.change()?;
+        if state.full && offset + buf.len() as u64 > Self::inode(&mut state, file).bytes.len() as u64 {
+            return outcome((), fault).and(Err(io::ErrorKind::StorageFull.into()));
+        }
         Self::inode(&mut state, file).write(usize::try_from(offset).expect("a small file"), buf);
         outcome((), fault)
     }

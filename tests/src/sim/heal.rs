@@ -44,6 +44,7 @@ impl World {
             let machine = &mut self.machines[place];
             machine.disk.forget_plan();
             machine.slow_until_us = 0;
+            machine.apply_stalled_until_us = 0;
             machine.paused_until_us = 0;
             machine.place.scarce_until_us = 0;
             self.schedule.after(0, Task::Start(place));
@@ -86,6 +87,7 @@ impl World {
             && self.members().all(|machine| {
                 machine.member.as_ref().is_some_and(|member| {
                     member.standing.leader.is_some()
+                        && member.serves()
                         && member.node.queued().log == 0
                         && member.node.queued().apply == 0
                         && member.state().applied().0 == applied

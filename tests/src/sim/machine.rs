@@ -70,6 +70,9 @@ pub(super) struct Machine {
     pub(super) level: u32,
     pub(super) paused_until_us: u64,
     pub(super) slow_until_us: u64,
+    pub(super) apply_stalled_until_us: u64,
+    /// When its process began to listen for peers: in virtual time, and by its own clock.
+    pub(super) listening_since_us: (u64, u64),
     /// It refuses to start, because its log is rotten.
     pub(super) refuses: bool,
     /// Its disk was exchanged for an empty one.
@@ -115,6 +118,8 @@ impl Machine {
             level: LEVEL,
             paused_until_us: 0,
             slow_until_us: 0,
+            apply_stalled_until_us: 0,
+            listening_since_us: (0, 0),
             refuses: false,
             wiped: false,
             before_loss: None,
@@ -192,6 +197,7 @@ impl Machine {
         let log_id = before.map_or(self.incarnation, |before| before.incarnation);
         let engine = before.and_then(|before| before.engine.as_ref()).unwrap_or(&self.engine);
         disk.forget_plan();
+        disk.set_full(false);
         disk.power_off(&mut |_| 0);
         let options = LogOptions { log_id, segment_bytes: SEGMENT_BYTES, must_exist: self.initialised };
         let Ok((log, recovered)) = LogStore::open(disk.folder(FOLDER), options) else { return false };

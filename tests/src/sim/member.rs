@@ -82,7 +82,7 @@ impl Member {
 
     /// Whether the server would accept client requests.
     pub(super) fn serves(&self) -> bool {
-        self.node.has_started()
+        self.node.has_started() && self.handle.readiness().is_open()
     }
 
     pub(super) fn state(&self) -> &State {

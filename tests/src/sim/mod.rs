@@ -57,6 +57,7 @@ mod archives;
 mod clients;
 mod heal;
 mod holders;
+mod incidents;
 mod nemesis;
 mod newcomers;
 mod operator;

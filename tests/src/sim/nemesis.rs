@@ -12,6 +12,7 @@ use super::{
     member::FOLDER,
     network::Link,
     schedule::Task,
+    volume::StoreHealth,
     world::World,
 };
 
@@ -21,6 +22,7 @@ const LAST_BATCH_US: u64 = 2_000_000;
 /// Something that goes on until it is relieved.
 pub(super) enum Trouble {
     Cut(BTreeSet<Link>),
+    FullDisk(usize),
     /// Everybody loses its power in the middle of its next sync; they come back together.
     LastBatch(LastBatch),
 }
@@ -54,6 +56,9 @@ enum Kind {
     Clock,
     /// Another program is started.
     Level,
+    ApplyStall,
+    FullDisk,
+    ForcedRecovery,
 }
 
 impl World {
@@ -93,6 +98,9 @@ impl World {
             (Kind::Scarce, options.alarms),
             (Kind::Clock, options.drift && options.leaps),
             (Kind::Level, options.levels),
+            (Kind::ApplyStall, options.apply_stalls),
+            (Kind::FullDisk, options.full_disks),
+            (Kind::ForcedRecovery, options.forced_recoveries),
         ];
         let on: Vec<_> = kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect();
         if !on.is_empty() {
@@ -105,6 +113,9 @@ impl World {
         let (member, number) = (self.victim(), self.misfortunes);
         self.note(format_args!("misfortune {number}: {kind:?}"));
         match kind {
+            Kind::ApplyStall => self.stall_apply(member),
+            Kind::FullDisk => self.fill_disk(),
+            Kind::ForcedRecovery => self.force_recovery(member),
             Kind::Clock => self.upset_clock(member),
             Kind::Level => self.exchange_program(member),
             Kind::Crash => self.crash(member, "crashes"),
@@ -239,14 +250,21 @@ impl World {
         }
         let machine = &mut self.machines[member];
         let disk = machine.disk.fork();
-        if super::rot::damage(&machine.disk, &mut self.rng) {
-            machine.before_loss = Some(Before { disk, incarnation: machine.incarnation, engine: None });
-            machine.rots += 1;
-            let id = machine.id;
+        let (engine, part) = if machine.initialised && self.rng.random_ratio(1, 4) {
+            self.counts.stores_corrupted += 1;
+            machine.store_health.set(StoreHealth::Corrupt);
+            (Some(std::mem::replace(&mut machine.engine, MemoryEngine::new(self.rng.random()))), "store")
+        } else if super::rot::damage(&machine.disk, &mut self.rng) {
             self.counts.rotten += 1;
-            self.note(format_args!("the log of m{id} rots"));
-            self.see(&super::seen::Seen::Damaged(id));
-        }
+            (None, "log")
+        } else {
+            return;
+        };
+        machine.before_loss = Some(Before { disk, incarnation: machine.incarnation, engine });
+        machine.rots += 1;
+        let id = machine.id;
+        self.note(format_args!("the {part} of m{id} is corrupted"));
+        self.see(&super::seen::Seen::Damaged(id));
     }
 
     /// Of what a minority promised the others know enough. Before the first start is finished everywhere, whoever waits
@@ -262,9 +280,7 @@ impl World {
     fn wipe(&mut self, member: usize) {
         // A newcomer that never ran has promised nothing, and comes with another folder like any other.
         let ran = self.machines[member].initialised || !self.machines[member].place.newcomer;
-        // Who founded a cluster alone has nobody to ask on an empty disk, and begins one of its own again (`docs/decisions/membership.md`).
-        let asks = self.first.len() > 1 || self.machines[member].place.newcomer;
-        if !ran || !asks || !self.may_lose_a_disk(member) {
+        if !ran || !self.may_lose_a_disk(member) {
             return;
         }
         self.counts.wiped += 1;
@@ -274,7 +290,8 @@ impl World {
         let (id, incarnation) = (machine.id, machine.incarnation);
         let disk = std::mem::take(&mut machine.disk);
         let engine = std::mem::replace(&mut machine.engine, engine);
-        machine.before_loss.get_or_insert(Before { disk, incarnation, engine: None }).engine = Some(engine);
+        machine.before_loss.get_or_insert(Before { disk, incarnation, engine: None }).engine.get_or_insert(engine);
+        machine.store_health.set(StoreHealth::Intact);
         machine.wiped = true;
         machine.initialised = false;
         machine.incarnation = 0;
@@ -393,6 +410,7 @@ impl World {
                 self.note(format_args!("cut {number} is mended"));
                 self.network.mend(&links);
             }
+            Some(Trouble::FullDisk(place)) => self.machines[place].disk.set_full(false),
             Some(Trouble::LastBatch(last)) => self.all_are_dark(last),
             None => {}
         }

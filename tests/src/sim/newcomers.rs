@@ -50,7 +50,10 @@ impl World {
             let link = (id, self.machines[*other].id);
             !self.network.cuts(link) && !self.network.cuts((link.1, link.0)) && !self.is_paused(*other)
         };
-        let asked: Vec<_> = self.serving().into_iter().filter(reached).collect();
+        // Join requests come to the peer port, which does not wait for the replay.
+        let runs =
+            |other: &usize| self.machines[*other].member.as_ref().is_some_and(|member| member.node.has_started());
+        let asked: Vec<_> = (0..self.machines.len()).filter(runs).filter(reached).collect();
         if asked.is_empty() {
             return self.schedule.after(ASK_AGAIN_US, Task::Join { member: place, life });
         }

@@ -27,6 +27,12 @@ pub struct Options {
     pub pauses: bool,
     /// A thread runs late now and then.
     pub stalls: bool,
+    /// A member applies nothing for seconds, and may restart meanwhile.
+    pub apply_stalls: bool,
+    /// One member's disk has no free space at times.
+    pub full_disks: bool,
+    /// Operators try `--force-new-cluster` on members of the live cluster.
+    pub forced_recoveries: bool,
     pub partitions: bool,
     pub one_way: bool,
     pub partial: bool,
@@ -39,7 +45,7 @@ pub struct Options {
     /// Members are started again with programs of higher and lower feature levels.
     pub levels: bool,
     pub transfers: bool,
-    /// The logs of a minority lose what was synced.
+    /// The logs or stores of a minority lose what was synced.
     pub rot: bool,
     /// Disks of a minority are exchanged for empty ones.
     pub wipes: bool,
@@ -121,6 +127,9 @@ impl Options {
             users: rng.random_bool(0.3),
             leaps: rng.random_bool(0.4),
             levels: rng.random_bool(0.25),
+            apply_stalls: rng.random_bool(0.4),
+            full_disks: rng.random_bool(0.3),
+            forced_recoveries: rng.random_bool(0.2),
             recipes: false,
         }
     }
@@ -145,6 +154,9 @@ impl Options {
             slow_disks: false,
             pauses: false,
             stalls: false,
+            apply_stalls: false,
+            full_disks: false,
+            forced_recoveries: false,
             partitions: false,
             one_way: false,
             partial: false,

@@ -22,7 +22,7 @@ use super::{
 
 /// `peer`'s pauses between attempts to connect.
 const LEAST_PAUSE_US: u64 = 50_000;
-const LONGEST_PAUSE_US: u64 = 1_000_000;
+pub(super) const LONGEST_PAUSE_US: u64 = 1_000_000;
 /// One in how many answers to a hello is lost.
 const ANSWER_LOST_ONE_IN: u32 = 30;
 /// Whatever starts processes starts one that ended because its disk was emptied again.
@@ -209,6 +209,8 @@ impl World {
             self.counts.refused_peers += 1;
             self.note(format_args!("m{to} refuses m{member}: {why:?}"));
         } else {
+            // The server starts to dial a member as soon as it learns its address.
+            drop(theirs.transport.outbox(from));
             self.offers(there, from, last);
             // An incoming connection makes a member dial back at once.
             self.schedule.after(self.options.network_us, Task::Redial(to, from));
@@ -258,8 +260,9 @@ impl World {
     }
 
     /// Code 78: the disk is not the one under which the member is known.
-    fn ends_emptied(&mut self, place: usize, by: MemberId) {
+    pub(super) fn ends_emptied(&mut self, place: usize, by: MemberId) {
         self.counts.emptied_refused += 1;
+        self.counts.emptied_founders_rejected += u64::from(self.first.len() == 1);
         let id = self.machines[place].id;
         self.note(format_args!("m{id} ends: m{by} knows it under another incarnation"));
         assert!(self.machines[place].wiped, "m{id} is refused with its own disk");

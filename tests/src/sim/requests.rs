@@ -19,6 +19,7 @@ use rand::RngExt;
 
 use super::{
     clients::{Asked, Asker, Pending},
+    oracle::everything,
     schedule::Task,
     seen::{Answer, Seen},
     world::World,
@@ -48,6 +49,10 @@ async fn handle(handle: Handle, asked: Asked) -> Result<Response, Error> {
             Response::Write(handle.propose_for(write.caller, write.command, write.idempotency).await?)
         }
         Asked::Read { .. } | Asked::Members { .. } => Response::View(handle.linearizable().await?),
+        Asked::EarlyRead { .. } => {
+            handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
+            Response::View(handle.read_view())
+        }
         Asked::Lease { lease, wish, .. } => Response::Lease(match wish {
             LeaseWish::Renew { stream } => handle.session_renew(lease, stream).await?,
             LeaseWish::Hasten { stream, left_ms } => {
@@ -120,6 +125,9 @@ impl World {
                 let Some((index, ..)) = applied else {
                     panic!("seed {}: m{} acknowledges op {} without having applied it", self.seed, member + 1, write.op)
                 };
+                let machine = &self.machines[member];
+                self.see(&Seen::Served(machine.id, machine.member.as_ref().expect("it responds").state().applied().0));
+                self.counts.writes_beside_full_disk += u64::from(self.has_full_disk());
                 self.answer(by, write.op, Answer::Write { index, reply: Ok(answer.reply), revision: answer.revision });
             }
             (Asked::Write(write), Err(error), Some((index, revision, failed))) if failed == Some(error) => {
@@ -130,6 +138,10 @@ impl World {
                 self.counts.reads += 1;
                 self.note(format_args!("{by} reads at m{}", member + 1));
                 self.show(by, member, op, &view, range);
+            }
+            (Asked::EarlyRead { op }, Ok(Response::View(view)), _) => {
+                self.counts.startup_reads += 1;
+                self.show(by, member, op, &view, everything());
             }
             (Asked::Members { op }, Ok(Response::View(view)), _) => {
                 let (applied, members) = (view.applied, members::all(&view.view));

@@ -28,6 +28,7 @@ impl Thread {
 #[derive(Debug)]
 pub(super) enum Task {
     Start(usize),
+    Crash(usize),
     Tick {
         member: usize,
         life: u64,

@@ -67,6 +67,8 @@ pub enum Seen {
     Called(Op, Call),
     /// A client was answered.
     Answered(Op, Answer),
+    /// A member responded to a client while its state was at this index.
+    Served(MemberId, LogIndex),
     /// A client will never know.
     Lost(Op),
     /// A client was told that nothing was done.

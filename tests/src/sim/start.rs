@@ -17,7 +17,7 @@ use super::{
     member::{Member, SEGMENT_BYTES, slot},
     options::Options,
     oracle::{contents, hashed},
-    peers::Doors,
+    peers::{Doors, LONGEST_PAUSE_US},
     probe::Probe,
     schedule::{Task, Thread},
     seen::{Seen, Started},
@@ -27,6 +27,7 @@ use super::{
 
 /// How often a start-up that waits for other members is stepped.
 const POLL_INTERVAL_US: u64 = 50_000;
+const LONG_REPLAY_ENTRIES: usize = 50;
 /// So little log that a follower which is briefly away needs a snapshot.
 const KEEP_LITTLE: KeepLog = KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
 
@@ -108,6 +109,7 @@ impl World {
         self.counts.archives_redone += u64::from(prepared.opened_log().is_some_and(|log| log.base.0 > flushed));
         (machine.incarnation, machine.initialised) = (prepared.identity().incarnation, prepared.identity().initialised);
         let (id, life, recovery) = (machine.id, machine.life, prepared.recovery());
+        machine.listening_since_us = (self.schedule.now_us(), machine.local_us(self.schedule.now_us()));
         machine.recovery = prepared.begin_recovery();
         (machine.doors, machine.prepared) = (Some(doors), Some(prepared));
         if let Some(why) = recovery.as_ref().map(|recovery| recovery.why()) {
@@ -123,15 +125,28 @@ impl World {
     pub(super) fn continue_start(&mut self, place: usize) {
         self.sync_clock(place);
         let machine = &mut self.machines[place];
+        let listened = Duration::from_micros(machine.local_us(self.schedule.now_us()) - machine.listening_since_us.1);
         let (Some(prepared), Some(doors)) = (&mut machine.prepared, &machine.doors) else { return };
         if let Some(begin) = machine.recovery.as_mut().and_then(|recovery| recovery.step(Duration::ZERO))
             && let Err(error) = prepared.finish_recovery(machine.recovery.take().expect("it just stepped"), begin)
         {
             return self.start_failed(place, &error);
         }
-        if machine.recovery.is_some() || (prepared.must_greet() && !doors.let_in_by_all()) {
+        let (delay, greets) = (prepared.bootstrap_delay(), prepared.must_greet() && !doors.let_in_by_all());
+        if machine.recovery.is_some() || greets || delay.is_some_and(|delay| listened < delay) {
             self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: place, life: machine.life });
             return self.transmit(place);
+        }
+        if let Some(peer) = delay.and_then(|_| prepared.former_peer()) {
+            return self.ends_emptied(place, peer);
+        }
+        // A documented limit: no wait protects against former peers that are unreachable. The start is excused only if
+        // it gave them time to dial, unless its clock may have jumped.
+        let waited = self.schedule.now_us() - machine.listening_since_us.0 > LONGEST_PAUSE_US;
+        if machine.wiped && doors.gate().addresses().len() == 1 && (waited || self.counts.clock_jumps > 0) {
+            self.counts.emptied_founders_unreached += 1;
+            machine.refuses = self.healing;
+            return self.crash(place, "is stopped before it creates its cluster again");
         }
         self.run_raft(place);
     }
@@ -157,6 +172,7 @@ impl World {
         }
         self.wake_thread(place, Thread::Raft);
         self.wake_thread(place, Thread::Reclaim);
+        self.read_during_start(place);
         self.follow_roster(place);
     }
 
@@ -167,6 +183,9 @@ impl World {
         let read = || member.node.log().read(first, last.next(), u64::MAX).expect("the log was just opened");
         let log: Vec<_> = if first <= last { read().iter().map(slot).collect() } else { Vec::new() };
         let applied = state.applied().0;
+        let unapplied = || log.iter().filter(|slot| slot.index > applied);
+        self.counts.long_replays += u64::from(unapplied().count() >= LONG_REPLAY_ENTRIES);
+        self.counts.replays_with_changes += u64::from(unapplied().filter(|slot| slot.change).count() > 1);
         self.counts.torn_tails += u64::from(opened.torn.is_some());
         let torn = if opened.torn.is_some() { ", incomplete write truncated" } else { "" };
         self.note(format_args!(
@@ -190,6 +209,7 @@ impl World {
         }
         let is_injected = machine.disk.is_off() || error.exit().1.starts_with("disk-");
         assert!(is_injected, "seed {}: m{} cannot start: {error}", self.seed, machine.id);
+        self.counts.full_disk_exits += u64::from(error.exit().1 == "disk-full");
         self.died(place);
     }
 }

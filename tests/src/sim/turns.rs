@@ -48,6 +48,7 @@ impl World {
             }
             Err(Failure { cause, text, .. }) => {
                 assert!(cause.starts_with("disk-"), "seed {}: m{} stops: {text}", self.seed, place + 1);
+                self.counts.full_disk_exits += u64::from(cause == "disk-full");
                 self.died(place);
             }
         }
@@ -68,6 +69,7 @@ impl World {
                     self.wake_thread(place, Thread::Mark);
                 }
             }
+            Thread::Apply if machine.apply_stalled_until_us > self.schedule.now_us() => {}
             Thread::Apply => self.step_apply(place)?,
             Thread::Feeder => node.step_feeder()?,
             Thread::Watch => {
@@ -91,7 +93,7 @@ impl World {
     fn step_raft(&mut self, place: usize) {
         let (machine, now_us) = (&mut self.machines[place], self.schedule.now_us());
         let node = &mut machine.member.as_mut().expect("it runs").node;
-        let scarce = machine.place.scarce_until_us > now_us;
+        let scarce = machine.place.scarce_until_us > now_us || machine.disk.is_full();
         node.set_space(Space { free: if scarce { 0 } else { DISK_BYTES }, total: DISK_BYTES, scarce });
         let (wait, snapshots) = (node.step_raft(), node.take_outgoing_snapshots());
         let due_us = if wait.is_zero() { now_us } else { machine.after_us(now_us, wait) };

@@ -213,6 +213,8 @@ impl World {
         self.draw();
         match task {
             Task::Start(member) => self.start(member),
+            Task::Crash(_) if self.healing => {}
+            Task::Crash(member) => self.crash(member, "crashes"),
             Task::Tick { member, life }
             | Task::Turn { member, life, .. }
             | Task::ContinueStart { member, life }
@@ -340,8 +342,10 @@ impl World {
     fn delay_us(&mut self, member: usize, thread: Thread) -> u64 {
         let Options { turn_us, sync_us, stalls, .. } = self.options;
         let slow = self.machines[member].slow_until_us > self.schedule.now_us();
+        let stalled = self.machines[member].apply_stalled_until_us > self.schedule.now_us();
         let rng = &mut self.rng;
         let usual = match thread {
+            Thread::Apply if stalled => return 100_000,
             Thread::Raft | Thread::Apply | Thread::Watch => turn_us,
             Thread::Log if slow => return rng.random_range(50_000..600_000),
             Thread::Log | Thread::Feeder => sync_us,

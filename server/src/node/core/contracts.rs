@@ -24,7 +24,10 @@
 use raft::Storage as _;
 
 use super::{Core, Taken};
-use crate::node::log::{EntryKind, LogIo};
+use crate::{
+    mutants::{self, Mutant},
+    node::log::{EntryKind, LogIo},
+};
 
 impl<Io: LogIo> Core<Io> {
     /// Whether a timeout or a leadership transfer may start an election now.
@@ -36,7 +39,8 @@ impl<Io: LogIo> Core<Io> {
         let replaying = log.applied < log.committed && log.applied + 1 < readable_from;
         // A sole voter wins without sending a vote request, which is what otherwise waits for the sync.
         let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
-        self.last_conf_change <= log.applied && !replaying && !unsynced && !self.fenced
+        let up_to_date = self.last_conf_change <= log.applied && !replaying;
+        (up_to_date || mutants::is(Mutant::StaleCampaign)) && !unsynced && !self.fenced
     }
 
     pub(super) fn assert_started(&self) {

@@ -193,7 +193,9 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         let boundary = self.recent_first.clamp(low, high);
         let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(other)?;
         let mut taken: Vec<_> = read.into_iter().map(entry_in).collect();
-        if (taken.len() as u64) < boundary - low || (mutants::is(Mutant::ShortLogRead) && low < boundary) {
+        if (taken.len() as u64) < boundary - low
+            || ([Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary)
+        {
             return Ok(taken);
         }
         let mut bytes: u64 = taken.iter().map(|entry| entry.data.len() as u64).sum();

@@ -3,8 +3,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | raft | one leader a term, leaders only append, logs match, leaders are complete, members apply alike, votes last, quorums meet, terms commit themselves, what is answered is on a quorum's disks, the applied index is true, whoever recovers does not vote, the cluster gets on |
-//! | key space | strict serializability, durability, revisions, transactions, fields, compaction, hashes, once |
+//! | raft | one leader a term, leaders only append, logs match, leaders are complete, members apply alike, votes last, quorums meet, terms commit themselves, what is answered is on a quorum's disks, the applied index is true, whoever recovers does not vote, the cluster gets on, candidates know the membership |
+//! | key space | strict serializability, durability, revisions, transactions, fields, compaction, hashes, once, served state never goes back |
 //! | watch | ordered, unique, reliable, atomic, resumable, bookmarkable, as asked, not early, told of compactions, complete, never back, true |
 //! | lease | never early, whole, never late, final, of its own leader, as granted |
 //! | lock | one holder with rising tokens, fenced, alive at its turn, observed in order |
@@ -25,6 +25,7 @@ mod r08_own_term;
 mod r09_on_a_quorum;
 mod r10_applied_is_true;
 mod r11_rotten_is_silent;
+mod r13_current_membership;
 
 mod k1_serializable;
 mod k2_durable;
@@ -34,6 +35,7 @@ mod k5_fields;
 mod k6_compaction;
 mod k7_hashes;
 mod k8_once;
+mod k9_monotonic;
 
 mod w01_ordered;
 mod w02_unique;
@@ -152,6 +154,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("R9 (answered means on a quorum's disks)", Box::<r09_on_a_quorum::OnAQuorum>::default()),
         ("R10 (the applied index is true)", Box::<r10_applied_is_true::AppliedIsTrue>::default()),
         ("R11 (who is rotten is silent)", Box::<r11_rotten_is_silent::RottenIsSilent>::default()),
+        ("R13 (candidates know the membership)", Box::<r13_current_membership::CurrentMembership>::default()),
         ("K1 (strict serializability)", Box::<k1_serializable::Serializable>::default()),
         ("K2 (durability)", Box::<k2_durable::Durable>::default()),
         ("K3 (revisions)", Box::<k3_revisions::Revisions>::default()),
@@ -160,6 +163,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("K6 (compaction)", Box::<k6_compaction::Compaction>::default()),
         ("K7 (hashes)", Box::<k7_hashes::Hashes>::default()),
         ("K8 (once)", Box::<k8_once::Once>::default()),
+        ("K9 (served state never goes back)", Box::<k9_monotonic::Monotonic>::default()),
         ("W1 (ordered)", Box::<w01_ordered::Ordered>::default()),
         ("W2 (unique)", Box::<w02_unique::Unique>::default()),
         ("W3 (reliable)", Box::<w03_reliable::Reliable>::default()),

@@ -12,7 +12,7 @@ use conclave_proto::{
 use conclave_server::{
     error::Error,
     lease::Grant,
-    node::{MessageKind, Standing},
+    node::{Message, MessageKind, Standing},
     state::Reply,
     types::{LeaseId, LogIndex, MemberId, Revision, Term},
 };
@@ -93,6 +93,13 @@ const RAFT: &[(&str, &str, Bend)] = &[
     ("R1", "another member leads the same term", |history| {
         let (member, standing) = leader(&history)?;
         and_then(history, [Seen::Standing(MemberId(member.0 % 3 + 1), standing)])
+    }),
+    ("R13", "a member campaigns with an unapplied membership change", |history| {
+        let mut started = Started { applied: LogIndex(0), ..started(&history)? };
+        started.log[0].change = true;
+        let request = Message::new(MessageKind::RequestVote, started.member, MemberId(9), started.term);
+        let request = Message { commit: started.log[0].index, ..request };
+        and_then(history, [Seen::Started(started), Seen::Sent(request)])
     }),
     ("R2", "a leader writes its last entry again", |history| {
         let (member, standing) = leader(&history)?;
@@ -253,6 +260,13 @@ fn restored(
 }
 
 const KEYS: &[(&str, &str, Bend)] = &[
+    ("K9", "a member serves an older state", |history| {
+        let older = last(&history, |seen| match seen {
+            Seen::Served(member, index) => Some(Seen::Served(*member, LogIndex(index.0 - 1))),
+            _ => None,
+        })?;
+        and_then(history, [older])
+    }),
     ("K1", "a write is answered with another revision", |history| {
         at_last(history, |seen| match seen {
             Seen::Answered(_, Answer::Write { revision, .. }) => {
