@@ -36,6 +36,7 @@ mod recovering;
 mod secured;
 mod services;
 mod socket;
+mod start_log;
 mod worker;
 
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
@@ -143,6 +144,7 @@ fn serve(config: Config) -> ExitCode {
             tracing::info!(about = name, value, "{}", note.message);
         }
     }
+    start_log::settings(&config);
     failure::tell_in(config.termination_log.clone());
     let ran = front.and_then(|front| Server::start(config, front)).and_then(|server| match server {
         Some(server) => server.run(),
@@ -333,7 +335,7 @@ impl Server {
                 health_checks::start(&handle, &config.health_checks, &counts);
             }
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
-            tokio::task::spawn_local(say_when_ready(handle, config.advertise_client.clone()));
+            tokio::task::spawn_local(say_when_ready(handle, config.clone()));
             let (status, roster) = (node.status(), node.transport().roster());
             tokio::task::spawn_local(members::say_removed(status.member, roster.clone()));
             tokio::task::spawn_local(members::note(config.data_dir.clone(), status.cluster, roster));
@@ -507,7 +509,8 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 }
 
 /// Says that clients are welcome once requests can be answered; tools wait for this line.
-async fn say_when_ready(handle: Handle, endpoints: Vec<Endpoint>) {
+async fn say_when_ready(handle: Handle, config: Config) {
+    start_log::listeners(&config);
     let gate = handle.readiness();
     while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
         let (reason, status) = (gate.get().obstacle(), handle.status());
@@ -522,7 +525,8 @@ async fn say_when_ready(handle: Handle, endpoints: Vec<Endpoint>) {
     while handle.agreed().cluster.is_none() && tokio::time::Instant::now() < until {
         tokio::time::sleep(READY_LOOK).await;
     }
-    let urls: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
+    let urls: Vec<String> = config.advertise_client.iter().map(Endpoint::to_string).collect();
     tracing::info!(advertise_client_urls = urls.join(","), "ready to serve client requests");
+    start_log::serving_clients(&[config.listen_client, config.listen_client_http].concat());
     notify::ready();
 }

@@ -52,7 +52,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("inspect", &["node", "etcd_file", "state", "engine"]),
     ("etcd_file", &["state", "mvcc", "lease", "auth", "members", "alarm", "quotas", "engine"]),
     ("restore", &["node", "etcd_file", "alarm", "snapshot", "state", "mvcc", "members", "engine"]),
-    ("http", &["node", "watch", "state", "mvcc", "alarm", "version", "engine"]),
+    ("http", &["node", "auth", "members", "watch", "state", "mvcc", "alarm", "version", "engine"]),
     ("peer", &["node", "snapshot", "places"]),
     (
         "node",

@@ -139,7 +139,7 @@ impl Streamed {
             self.ended = Some(outcome);
         }
         if let Some(chunk) = self.out.slot.borrow_mut().take() {
-            self.tally.sent(chunk.len());
+            self.tally.streamed(&chunk);
             return Poll::Ready(Some(Frame::data(chunk)));
         }
         if let Some(outcome) = self.ended.take() {

@@ -91,7 +91,7 @@ impl Api {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        let (parts, mut body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let (method, deadline) = match admit(&parts) {
             Ok(admitted) => admitted,
             Err((http, status)) => return refuse(http, &status),
@@ -101,6 +101,8 @@ impl Api {
             .traces
             .as_ref()
             .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(&parts)));
+        super::counting::record_start(&self.calls, method, &parts.headers);
+        let mut body = super::counting::CountedBody::new(body, &self.calls, method);
         let mut tally = Tally::start(&self.calls, method, record.clone(), span);
         let connection = appetite.clone().unwrap_or_default();
         let metadata = match self.welcome(method, &parts, record) {
@@ -187,6 +189,7 @@ impl Api {
     {
         let message = messages.only().await?;
         self.calls.received(message.len());
+        self.calls.methods[method as usize].messages_received.add(1);
         if let Some(record) = &metadata.record {
             record.heard(&message);
         }

@@ -92,7 +92,7 @@ pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     state::check_txn(&request, api.limits.max_txn_ops)?;
     state::check_nesting(&request, api.limits.max_txn_all_ops, api.limits.max_txn_depth)?;
     if state::is_read_only(&request) {
-        return read_only(api, request, &metadata).await;
+        return read_only(api, request, &metadata).await.inspect(|_| api.calls.reads.add(1));
     }
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;

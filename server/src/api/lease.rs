@@ -224,6 +224,7 @@ where
         let header = api.current_header();
         let renewals = ids.iter().map(|id| Box::pin(api.handle.lease_renew(LeaseId(*id)))).collect();
         for (id, ttl_ms) in ids.into_iter().zip(together(renewals).await) {
+            api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
             // A TTL of 0 says that there is no such lease.
             let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
             out.send(frame::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;

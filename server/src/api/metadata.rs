@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderValue};
 use super::{
     Api, Method, Shape,
     audit::Record,
+    counting::{self, MessageScanner},
     fairness::{Appetite, Portion},
     status::Status,
 };
@@ -150,6 +151,7 @@ pub(super) struct Tally {
     method: Method,
     began: Instant,
     open: bool,
+    scanner: MessageScanner,
     record: Option<Rc<Record>>,
     span: Option<Span>,
 }
@@ -157,11 +159,25 @@ pub(super) struct Tally {
 impl Tally {
     pub(super) fn start(calls: &Arc<Calls>, method: Method, record: Option<Rc<Record>>, span: Option<Span>) -> Self {
         calls.started(method as usize);
-        Self { calls: Arc::clone(calls), method, began: Instant::now(), open: true, record, span }
+        Self {
+            calls: Arc::clone(calls),
+            method,
+            began: Instant::now(),
+            open: true,
+            scanner: MessageScanner::default(),
+            record,
+            span,
+        }
     }
 
     pub(super) fn sent(&self, bytes: usize) {
         self.calls.sent(bytes);
+    }
+
+    /// Counts a chunk of a response stream.
+    pub(super) fn streamed(&mut self, chunk: &[u8]) {
+        self.sent(chunk.len());
+        self.calls.methods[self.method as usize].messages_sent.add(self.scanner.count(chunk));
     }
 
     pub(super) fn end(&mut self, outcome: Result<(), &Status>) {
@@ -175,6 +191,7 @@ impl Tally {
             }
             self.calls.handled(self.method as usize, code);
             let took = self.began.elapsed();
+            counting::record_end(&self.calls, self.method, code == Code::Ok, took);
             let slow = self.calls.took(self.method as usize, took);
             if self.method.shape() == Shape::Unary && (slow || tracing::enabled!(tracing::Level::DEBUG)) {
                 self.tell(took, slow, code);

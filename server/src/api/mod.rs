@@ -38,6 +38,7 @@ mod body;
 mod budget;
 mod call;
 mod cluster;
+mod counting;
 mod door;
 mod downgrade;
 mod election;

@@ -35,7 +35,10 @@ fn old_flags_and_special_values_keep_their_meaning() {
             "--experimental-initial-corrupt-check --feature-gates=CompactHashCheck=true",
             "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
         ),
-        ("--experimental-enable-lease-checkpoint-persist --experimental-enable-lease-checkpoint", ""),
+        (
+            "--experimental-enable-lease-checkpoint-persist --experimental-enable-lease-checkpoint",
+            "--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true",
+        ),
         ("--debug --log-output stdout", "--log-level=debug --log-outputs=stdout"),
         ("--enable-v2 --proxy off --logger=capnslog --v2-deprecation=not-yet --discovery-fallback=proxy", ""),
         ("ETCD_LOG_LEVEL=WARNING", "--log-level=warn"),

@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, net::IpAddr};
 use super::{Endpoint, Note, Url, Values, flags::Standing, value};
 
 /// What gates open that no flag does.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GateConfig {
+    /// Name, stage and value of every gate.
+    pub all: Vec<(&'static str, &'static str, bool)>,
     /// gRPC's health service sends clients elsewhere while a client has the store compacted.
     pub stop_on_defragment: bool,
     /// Connections to other members come from this address.
@@ -33,7 +35,12 @@ pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Ve
             about: ("feature-gates", "SetMemberLocalAddr".to_owned()),
         });
     }
-    Ok(GateConfig { stop_on_defragment: gates.on("StopGRPCServiceOnDefrag"), local_address: local_address.flatten() })
+    let all = GATES.map(|gate| (gate.name, if gate.on { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
+    Ok(GateConfig {
+        all,
+        stop_on_defragment: gates.on("StopGRPCServiceOnDefrag"),
+        local_address: local_address.flatten(),
+    })
 }
 
 /// One gate of etcd 3.7, and what becomes of it here.
@@ -124,11 +131,11 @@ mod tests {
 
     #[test]
     fn what_gates_open() {
-        assert_eq!(config(&[]).gates, GateConfig::default());
+        assert!(matches!(config(&[]).gates, GateConfig { stop_on_defragment: false, local_address: None, .. }));
         let urls = "--initial-advertise-peer-urls=http://localhost:2380,http://127.0.0.1:2380,http://10.0.0.7:2380";
         let all = config(&["--name=default", "--feature-gates=AllAlpha=true", urls]);
         let address = Some("10.0.0.7".parse().expect("an address"));
-        assert_eq!(all.gates, GateConfig { stop_on_defragment: true, local_address: address });
+        assert_eq!((all.gates.stop_on_defragment, all.gates.local_address), (true, address));
         assert!(all.notes.is_empty(), "{:?}", all.notes);
         let alone = config(&["--name=a", "--feature-gates=SetMemberLocalAddr=true,FastLeaseKeepAlive=false"]);
         let [note] = &alone.notes[..] else { panic!("{:?}", alone.notes) };

@@ -39,7 +39,7 @@ impl Access {
         let plain_text = extensions.get::<tls::Shown>().is_none();
         if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
-            return Some(plain(StatusCode::MISDIRECTED_REQUEST, stranger(host)));
+            return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
         }
         // Of an answer a browser tells a page only what it may know. What a request does, and all of a WebSocket, it leaves to the
         // server (CVE-2018-1098).
@@ -80,11 +80,10 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-fn stranger(host: &str) -> String {
+fn unknown_host(host: &str) -> String {
     format!(
-        "\nThis member was asked under a name that it does not know: the Host header was {host:?}.\n\nAdd the name to its list, \
-         as --host-whitelist={host}, or use TLS, with which every name is allowed. The list is there against pages that point a \
-         name of theirs at this address (\"DNS rebinding\", CVE-2018-5702).\n\n"
+        "\nThe Host header {host:?} is not in --host-whitelist, which protects against DNS rebinding (CVE-2018-5702).\n\n\
+         Add it with --host-whitelist={host}, or use TLS.\n\n"
     )
 }
 

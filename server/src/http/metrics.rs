@@ -2,46 +2,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Checks, Shared, health::PROBES};
+use super::{Checks, Shared, call_metrics::CallCollector, health::PROBES};
 use crate::{
-    metrics::{self, Audited, Checked, HANDLING_MS, Kind, Missing, Text},
+    auth, members,
+    metrics::{self, Audited, Checked, Kind, Missing, Text},
+    mvcc,
     node::{BUCKETS_US, Handle, ROUND_TRIPS_US, Traffic},
     tls::{Certificates, Loaded},
     version::{self, Version},
 };
 
-/// A gRPC method as go-grpc-prometheus labels it.
-#[derive(Clone, Copy, Debug)]
-pub struct MethodLabels {
-    pub service: &'static str,
-    pub name: &'static str,
-    pub shape: &'static str,
-}
-
-/// gRPC's codes under Go's names, in the order of their numbers.
-const CODES: [&str; 17] = [
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-];
-
 /// Of a member that waits for the others to give back what it has lost; one that serves does not.
 pub(super) const RECOVERING: (&str, &str) =
-    ("conclave_server_recovering", "Whether this member lost synced data and recovers from the others. 1 if it does.");
+    ("conclave_server_recovering", "1 while this member recovers lost data from its peers, otherwise 0.");
 
 pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     let mut text = Text::new();
@@ -53,7 +26,10 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     watchers(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
-    calls(&mut text, shared);
+    text.collect(&CallCollector(shared));
+    handle.stats().applied.write(&mut text, shared.calls.iter().map(|calls| calls.reads.get()).sum());
+    contents(&mut text, handle);
+    feature_gates(&mut text, shared);
     if let Some(counts) = &shared.audited {
         audited(&mut text, counts);
     }
@@ -69,7 +45,7 @@ fn member(text: &mut Text, handle: &Handle) {
     let is_leader = status.leader == Some(status.member);
     let mut gauge = |name, help, value: u64| text.single(name, Kind::Gauge, help, value);
     gauge(RECOVERING.0, RECOVERING.1, 0);
-    gauge("conclave_leases", "Leases and sessions that there are.", handle.stats().leases.load(Relaxed));
+    gauge("conclave_leases", "Number of leases, including sessions.", handle.stats().leases.load(Relaxed));
     gauge(
         "etcd_server_has_leader",
         "Whether or not a leader exists. 1 is existence, 0 is not.",
@@ -100,7 +76,7 @@ fn member(text: &mut Text, handle: &Handle) {
     if let Some(Version { major, minor, .. }) = agreed.cluster {
         text.sample(&[("cluster_version", &format!("{major}.{minor}"))], 1);
     }
-    let help = "The feature level that all voters understand.";
+    let help = "Highest feature level that all voters support.";
     text.single("conclave_feature_level", Kind::Gauge, help, u64::from(agreed.level));
     let alarms = handle.alarms();
     text.family(
@@ -117,11 +93,11 @@ fn member(text: &mut Text, handle: &Handle) {
 fn integrity(text: &mut Text, handle: &Handle) {
     let stats = handle.stats();
     let mut one = |name, kind, help, value: &AtomicU64| text.single(name, kind, help, value.load(Relaxed));
-    let help = "Entries of which a majority made the same as this member.";
+    let help = "Entries whose result on this member matched the majority's.";
     one("conclave_entries_compared_total", Kind::Counter, help, &stats.entries_compared);
-    one("conclave_scrubs_total", Kind::Counter, "Readings of the whole log and store.", &stats.scrubs);
-    one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub met damage that is not healed.", &stats.damaged);
-    let help = "Times that this member gave up leading because its disk was far slower than the others'.";
+    one("conclave_scrubs_total", Kind::Counter, "Checksum scans of the log and the store.", &stats.scrubs);
+    one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub found unrepaired corruption.", &stats.damaged);
+    let help = "Leadership transfers that this member made because its disk was slow.";
     one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_hand_overs);
 }
 
@@ -149,11 +125,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
         "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
         &stats.late_heartbeats,
     );
-    counter(
-        "conclave_peer_messages_refused_total",
-        "Messages from other members that no correct member sends.",
-        &stats.messages_refused,
-    );
+    counter("conclave_peer_messages_refused_total", "Invalid messages received from peers.", &stats.messages_refused);
     counter(
         "conclave_peer_messages_dropped_total",
         "Messages for other members that were dropped before they were sent.",
@@ -161,7 +133,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
     );
     counter(
         "conclave_archives_installed_total",
-        "States of other members that took the place of this member's, because its log was too far behind.",
+        "Snapshots received from a leader and installed.",
         &stats.archives_installed,
     );
     counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases.", &stats.leases_expired);
@@ -178,11 +150,11 @@ fn consensus(text: &mut Text, handle: &Handle) {
     // A commit of etcd's backend makes what was applied readable and durable. The first is what its alerts are about, and is this
     // here; the second is rarer and larger, so it has a name of its own.
     let (counts, sum_us) = stats.applies.read();
-    let help = "How long it took to write what was committed together into the store.";
+    let help = "Time to write a batch of committed entries to the store.";
     text.family("etcd_disk_backend_commit_duration_seconds", Kind::Histogram, help);
     text.histogram(&[], &bounds, &counts, seconds(sum_us));
     let (counts, sum_us) = stats.flushes.read();
-    let help = "How long it took to make everything applied durable in the store.";
+    let help = "Time to flush the store to disk.";
     text.family("conclave_store_flush_duration_seconds", Kind::Histogram, help);
     text.histogram(&[], &bounds, &counts, seconds(sum_us));
 }
@@ -192,9 +164,6 @@ fn peers(text: &mut Text, handle: &Handle) {
     let local = format!("{:x}", handle.status().member.0);
     let all: Vec<_> =
         handle.stats().traffic().into_iter().map(|(id, traffic)| (format!("{:x}", id.0), traffic)).collect();
-    if all.is_empty() {
-        return;
-    }
     type Value = fn(&Traffic) -> &AtomicU64;
     let counters: [(&str, &str, &str, Value); 4] = [
         ("etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To", |t| &t.sent_bytes),
@@ -224,8 +193,8 @@ fn peers(text: &mut Text, handle: &Handle) {
         text.histogram(&[("To", id)], &ROUND_TRIPS_US.map(seconds), &counts, seconds(sum_us));
     }
     text.family("etcd_network_known_peers", Kind::Gauge, "The current number of known peers.");
-    for (id, _) in &all {
-        text.sample(&[("Local", &local), ("Remote", id)], 1);
+    for member in members::all(&handle.read_view().view) {
+        text.sample(&[("Local", &local), ("Remote", &format!("{:x}", member.id.0))], 1);
     }
     text.family("etcd_network_active_peers", Kind::Gauge, "The current number of active peer connections.");
     for (id, traffic) in &all {
@@ -238,7 +207,7 @@ fn peers(text: &mut Text, handle: &Handle) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "microseconds over years, shown as seconds")]
-fn seconds(us: u64) -> f64 {
+pub(super) fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
@@ -277,9 +246,9 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         "Value of --max-client-memory-bytes in effect.",
         shared.memory.total() as u64,
     );
-    gauge("conclave_disk_free_bytes", "Room on the file system of the data folder.", space.free);
+    gauge("conclave_disk_free_bytes", "Free bytes on the data directory's file system.", space.free);
     gauge("conclave_disk_scarce", "Whether this member is low on disk space (1) or not (0).", space.scarce.into());
-    gauge("conclave_disk_total_bytes", "Size of the file system of the data folder.", space.total);
+    gauge("conclave_disk_total_bytes", "Size of the file system of the data directory.", space.total);
     text.single(
         "etcd_debugging_mvcc_current_revision",
         Kind::Gauge,
@@ -292,6 +261,24 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         "The revision of the last compaction in store.",
         position.compacted.0,
     );
+}
+
+fn contents(text: &mut Text, handle: &Handle) {
+    let view = &handle.read_view().view;
+    text.single("etcd_debugging_mvcc_keys_total", Kind::Gauge, "Keys at the current revision.", mvcc::count_all(view));
+    text.single(
+        "etcd_debugging_auth_revision",
+        Kind::Gauge,
+        "Revision of users and roles.",
+        auth::status(view).revision,
+    );
+}
+
+fn feature_gates(text: &mut Text, shared: &Shared) {
+    text.family("etcd_server_feature_enabled", Kind::Gauge, "1 if the feature gate is on, otherwise 0.");
+    for (name, stage, enabled) in &shared.feature_gates {
+        text.sample(&[("name", name), ("stage", stage)], u64::from(*enabled));
+    }
 }
 
 fn watchers(text: &mut Text, handle: &Handle) {
@@ -326,51 +313,17 @@ fn certificates(text: &mut Text, certificates: &Certificates) {
     if shown.is_empty() {
         return;
     }
-    let help = "When the certificate that is shown ends, in seconds since unix epoch.";
+    let help = "Expiry of the certificate in use, in Unix seconds. The door label names the listener.";
     text.family("conclave_tls_certificate_not_after_seconds", Kind::Gauge, help);
     for Loaded { door, certificate, .. } in shown {
         text.sample(&[("door", door)], certificate.not_after);
     }
 }
 
-fn calls(text: &mut Text, shared: &Shared) {
-    let (received, sent) = shared
-        .calls
-        .iter()
-        .map(|calls| calls.read_bytes())
-        .fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
-    let help = "The total number of bytes received from grpc clients.";
-    text.single("etcd_network_client_grpc_received_bytes_total", Kind::Counter, help, received);
-    let help = "The total number of bytes sent to grpc clients.";
-    text.single("etcd_network_client_grpc_sent_bytes_total", Kind::Counter, help, sent);
-    text.family("grpc_server_started_total", Kind::Counter, "Total number of RPCs started on the server.");
-    for (number, method) in shared.methods.iter().enumerate() {
-        let started: u64 = shared.calls.iter().map(|calls| calls.read_started(number)).sum();
-        let MethodLabels { service, name, shape } = *method;
-        text.sample(&[("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)], started);
-    }
-    let help = "Total number of RPCs completed on the server, regardless of success or failure.";
-    text.family("grpc_server_handled_total", Kind::Counter, help);
-    for (number, method) in shared.methods.iter().enumerate() {
-        let mut handled = [0; CODES.len()];
-        for calls in &shared.calls {
-            for (sum, count) in handled.iter_mut().zip(calls.read_handled(number)) {
-                *sum += count;
-            }
-        }
-        let MethodLabels { service, name, shape } = *method;
-        for (code, count) in CODES.iter().zip(handled) {
-            let labels = [("grpc_code", *code), ("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)];
-            text.sample(&labels, count);
-        }
-    }
-    handling(text, shared);
-}
-
 fn audited(text: &mut Text, counts: &Audited) {
     let help = "Lines written to the audit log.";
     text.single("conclave_audit_lines_total", Kind::Counter, help, counts.read_written());
-    text.family("conclave_audit_lines_missing_total", Kind::Counter, "Lines that the audit log lacks, by the reason.");
+    text.family("conclave_audit_lines_missing_total", Kind::Counter, "Audit log lines dropped, by reason.");
     for ((_, why), count) in Missing::ALL.iter().zip(counts.read_missing()) {
         text.sample(&[("reason", why)], count);
     }
@@ -378,33 +331,10 @@ fn audited(text: &mut Text, counts: &Audited) {
 
 fn checked(text: &mut Text, counts: &Checked) {
     let [running, passed, failed] = counts.read();
-    text.single("conclave_health_checks", Kind::Gauge, "Health checks of instances that this member makes.", running);
-    let help = "Answers to health checks of instances, by how they were.";
+    text.single("conclave_health_checks", Kind::Gauge, "Service instances that this member probes.", running);
+    let help = "Probes of service instances, by result.";
     text.family("conclave_health_checks_answers_total", Kind::Counter, help);
     for (status, count) in [("success", passed), ("failure", failed)] {
         text.sample(&[("status", status)], count);
-    }
-}
-
-/// Only with `--metrics=extensive`, as in etcd: a dozen series for each method.
-fn handling(text: &mut Text, shared: &Shared) {
-    let mut begun = false;
-    for (number, method) in shared.methods.iter().enumerate() {
-        let mut total = ([0; HANDLING_MS.len() + 1], 0);
-        for (counts, sum_us) in shared.calls.iter().filter_map(|calls| calls.read_times(number)) {
-            total.0.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
-            total.1 += sum_us;
-        }
-        // go-grpc-prometheus shows a method from its first call on.
-        if total.0.iter().all(|count| *count == 0) {
-            continue;
-        }
-        if !std::mem::replace(&mut begun, true) {
-            let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
-            text.family("grpc_server_handling_seconds", Kind::Histogram, help);
-        }
-        let MethodLabels { service, name, shape } = *method;
-        let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", shape)];
-        text.histogram(&labels, &HANDLING_MS.map(|bound| bound / 1e3), &total.0, seconds(total.1));
     }
 }

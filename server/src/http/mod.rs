@@ -11,6 +11,7 @@
 //! *Not here*: the JSON gateway under `/v3/` (`gateway`); of Go's debugging pages there are profiles ([`profile`]), and nothing else.
 
 mod access;
+mod call_metrics;
 mod health;
 mod metrics;
 mod pages;
@@ -30,7 +31,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
-pub use self::{access::Access, metrics::MethodLabels, recovering::Recovering};
+pub use self::{access::Access, call_metrics::MethodLabels, recovering::Recovering};
 
 use crate::{
     error::Error,
@@ -53,6 +54,8 @@ pub struct Shared {
     /// The calls of each runtime.
     pub calls: Vec<Arc<Calls>>,
     pub quota_bytes: i64,
+    /// Name, stage and value.
+    pub feature_gates: Vec<(&'static str, &'static str, bool)>,
     /// For clients' ports.
     pub access: Access,
     /// `/debug/pprof/` is there.
@@ -153,7 +156,7 @@ impl Http {
     async fn hash_kv(&self, query: &str) -> Response<Bytes> {
         let revision = health::values(query, "revision").next().and_then(|text| text.parse().ok());
         let Some(revision) = revision.map(Revision) else {
-            return plain(StatusCode::BAD_REQUEST, "which revision?\n");
+            return plain(StatusCode::BAD_REQUEST, "the revision parameter is missing or invalid\n");
         };
         if self.handle.readiness().has_diverged() {
             return plain(

@@ -1,10 +1,8 @@
 //! Calls started and handled, by method and code.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
+use super::{Counter, Durations};
 use crate::error::Code;
 
 /// gRPC's codes, 0 to 16.
@@ -16,17 +14,39 @@ pub const HANDLING_MS: [f64; 11] = [5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 
 /// How long calls of one method took.
 #[derive(Debug, Default)]
 struct Times {
-    buckets: [AtomicU64; HANDLING_MS.len() + 1],
-    sum_us: AtomicU64,
+    buckets: [Counter; HANDLING_MS.len() + 1],
+    sum_us: Counter,
+}
+
+/// Values of the `client_api_version` label. Any other version counts as the first.
+pub const API_VERSIONS: [&str; 11] = ["unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9"];
+
+#[derive(Debug, Default)]
+pub struct MethodCounts {
+    pub messages_received: Counter,
+    pub messages_sent: Counter,
+    /// Failed and successful calls.
+    pub durations: [Durations<1_000, 14>; 2],
 }
 
 /// One runtime's counts of calls. Methods go by their number.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Calls {
-    started: Vec<AtomicU64>,
-    handled: Vec<[AtomicU64; CODES]>,
-    received_bytes: AtomicU64,
-    sent_bytes: AtomicU64,
+    pub methods: Vec<MethodCounts>,
+    /// Unary and streaming calls, in the order of [`API_VERSIONS`].
+    pub by_api_version: [[Counter; API_VERSIONS.len()]; 2],
+    /// Range calls and read-only transactions that succeeded.
+    pub reads: Counter,
+    pub renewals: Counter,
+    /// Failed and successful calls.
+    pub ranges: [Durations<100, 20>; 2],
+    pub hashes: Durations<10_000, 15>,
+    pub kv_hashes: Durations<10_000, 15>,
+    pub snapshots: Durations<10_000, 17>,
+    started: Vec<Counter>,
+    handled: Vec<[Counter; CODES]>,
+    received_bytes: Counter,
+    sent_bytes: Counter,
     /// By method; empty unless somebody wants them.
     times: Vec<Times>,
     slow: Duration,
@@ -36,12 +56,11 @@ impl Calls {
     #[must_use]
     pub fn new(methods: usize) -> Self {
         Self {
-            started: (0..methods).map(|_| AtomicU64::new(0)).collect(),
-            handled: (0..methods).map(|_| std::array::from_fn(|_| AtomicU64::new(0))).collect(),
-            received_bytes: AtomicU64::new(0),
-            sent_bytes: AtomicU64::new(0),
-            times: Vec::new(),
+            started: (0..methods).map(|_| Counter::default()).collect(),
+            handled: (0..methods).map(|_| std::array::from_fn(|_| Counter::default())).collect(),
+            methods: (0..methods).map(|_| MethodCounts::default()).collect(),
             slow: Duration::MAX,
+            ..Self::default()
         }
     }
 
@@ -56,8 +75,8 @@ impl Calls {
     pub fn took(&self, method: usize, time: Duration) -> bool {
         if let Some(times) = self.times.get(method) {
             let bucket = HANDLING_MS.iter().position(|bound| time.as_secs_f64() * 1e3 <= *bound);
-            add(&times.buckets[bucket.unwrap_or(HANDLING_MS.len())], 1);
-            add(&times.sum_us, u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+            times.buckets[bucket.unwrap_or(HANDLING_MS.len())].add(1);
+            times.sum_us.add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         }
         time > self.slow
     }
@@ -67,48 +86,43 @@ impl Calls {
     #[must_use]
     pub fn read_times(&self, method: usize) -> Option<([u64; HANDLING_MS.len() + 1], u64)> {
         let times = self.times.get(method)?;
-        Some((std::array::from_fn(|bucket| times.buckets[bucket].load(Relaxed)), times.sum_us.load(Relaxed)))
+        Some((std::array::from_fn(|bucket| times.buckets[bucket].get()), times.sum_us.get()))
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
     pub fn started(&self, method: usize) {
-        add(&self.started[method], 1);
+        self.started[method].add(1);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
     pub fn handled(&self, method: usize, code: Code) {
-        add(&self.handled[method][code as usize], 1);
+        self.handled[method][code as usize].add(1);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
     pub fn received(&self, bytes: usize) {
-        add(&self.received_bytes, bytes as u64);
+        self.received_bytes.add(bytes as u64);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
     pub fn sent(&self, bytes: usize) {
-        add(&self.sent_bytes, bytes as u64);
+        self.sent_bytes.add(bytes as u64);
     }
 
     /// Bytes received from clients and sent to them, in messages.
     #[must_use]
     pub fn read_bytes(&self) -> (u64, u64) {
-        (self.received_bytes.load(Relaxed), self.sent_bytes.load(Relaxed))
+        (self.received_bytes.get(), self.sent_bytes.get())
     }
 
     #[must_use]
     pub fn read_started(&self, method: usize) -> u64 {
-        self.started[method].load(Relaxed)
+        self.started[method].get()
     }
 
     /// Handled calls by code number.
     #[must_use]
     pub fn read_handled(&self, method: usize) -> [u64; CODES] {
-        std::array::from_fn(|code| self.handled[method][code].load(Relaxed))
+        std::array::from_fn(|code| self.handled[method][code].get())
     }
-}
-
-/// An add without a locked instruction: there is one writer.
-fn add(counter: &AtomicU64, amount: u64) {
-    counter.store(counter.load(Relaxed) + amount, Relaxed);
 }

@@ -4,17 +4,18 @@
 //! that no other thread contends for; the sums are made when somebody scrapes.
 //!
 //! *Invariants*
-//! - A counter has one writer, so an add is a load and a store and loses nothing (`Calls::add`); only what
+//! - A counter has one writer, so an add is a load and a store and loses nothing ([`Counter`]); only what
 //!   is rare, as a line of the audit log, is counted by whichever thread.
 //! - What is written can be read by Prometheus: one HELP and one TYPE per family, samples right after them
 //!   (`tests::text_format`).
-//! - No label takes its value from a client, so the number of series is fixed.
+//! - Label values come from fixed sets, so the number of series is bounded.
 //!
 //! *Not here*: which numbers there are (`http::metrics`); tracing.
 
 mod audit;
 mod calls;
 mod checked;
+mod local;
 mod process;
 mod text;
 
@@ -23,7 +24,8 @@ mod text;
 mod tests;
 
 pub use audit::{Audited, Missing};
-pub use calls::{Calls, HANDLING_MS};
+pub use calls::{API_VERSIONS, Calls, HANDLING_MS, MethodCounts};
 pub use checked::{Checked, Counted};
+pub use local::{Counter, Durations};
 pub use process::process;
 pub use text::{Kind, Text};

@@ -29,6 +29,13 @@ pub fn process(text: &mut Text) {
         text.single("process_open_fds", Kind::Gauge, "Number of open file descriptors.", open);
         text.single("os_fd_used", Kind::Gauge, "The number of used file descriptors.", open);
     }
+    let address_space = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
+    text.single(
+        "process_virtual_memory_max_bytes",
+        Kind::Gauge,
+        "Limit of the address space, in bytes.",
+        address_space,
+    );
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if let Some(limit) = limit {
         text.single("process_max_fds", Kind::Gauge, "Maximum number of open file descriptors.", limit);

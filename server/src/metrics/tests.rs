@@ -45,3 +45,17 @@ fn a_program_name_with_parentheses() {
     assert_eq!(Stat::parse(&stat), Some(expected));
     assert_eq!(Stat::parse("12 (a) R 1 2"), None);
 }
+
+#[test]
+fn a_duration_counts_in_the_first_bucket_that_holds_it() {
+    let (durations, mut text) = (super::Durations::<100, 3>::default(), Text::new());
+    for us in [0, 100, 101, 200, 201, 400, 401] {
+        durations.observe(std::time::Duration::from_micros(us));
+    }
+    text.family("d", Kind::Histogram, "Durations.");
+    super::Durations::write(&mut text, &[], [&durations]);
+    let page = text.finish();
+    for line in ["0.0001\"} 2\n", "0.0002\"} 4\n", "0.0004\"} 6\n", "+Inf\"} 7\n", "d_sum 0.001403\n"] {
+        assert!(page.contains(line), "{line} in {page}");
+    }
+}

@@ -1,6 +1,10 @@
-//! Prometheus' text format, version 0.0.4.
+//! Builds metric families from values that are read at scrape time. The `prometheus` crate encodes them.
 
-use std::fmt::{Display, Write};
+use prometheus::{
+    TextEncoder,
+    core::Collector,
+    proto::{self, MetricFamily, MetricType},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -9,90 +13,115 @@ pub enum Kind {
     Histogram,
 }
 
-/// A scrape as it is written. A family is opened by [`Text::family`]; the samples after it belong to it.
-#[derive(Debug, Default)]
-pub struct Text {
-    out: String,
-    family: &'static str,
+/// A number that can be a sample. Prometheus stores all of them as floats.
+pub trait Sample {
+    fn to_f64(self) -> f64;
 }
+
+macro_rules! integer_samples {
+    ($($integer:ty),*) => {$(
+        impl Sample for $integer {
+            fn to_f64(self) -> f64 {
+                self as f64
+            }
+        }
+    )*};
+}
+integer_samples!(i32, i64, u64, usize);
+
+impl Sample for f64 {
+    fn to_f64(self) -> f64 {
+        self
+    }
+}
+
+/// The families of one scrape. Samples belong to the family that [`Text::family`] opened last.
+#[derive(Debug, Default)]
+pub struct Text(Vec<MetricFamily>);
 
 impl Text {
     #[must_use]
     pub fn new() -> Self {
-        // A scrape of all methods and codes is about 100 KiB.
-        Self { out: String::with_capacity(128 * 1024), family: "" }
+        Self::default()
     }
 
-    pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) {
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
-        };
-        self.family = name;
-        self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+    pub fn family(&mut self, name: &str, kind: Kind, help: &str) {
+        let mut family = MetricFamily::default();
+        family.set_name(name.to_owned());
+        family.set_help(help.to_owned());
+        family.set_field_type(match kind {
+            Kind::Counter => MetricType::COUNTER,
+            Kind::Gauge => MetricType::GAUGE,
+            Kind::Histogram => MetricType::HISTOGRAM,
+        });
+        self.0.push(family);
     }
 
-    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
-        self.line("", labels, value);
+    /// Adds a sample to a counter or a gauge.
+    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Sample) {
+        if self.current().get_field_type() == MetricType::COUNTER {
+            let mut counter = proto::Counter::default();
+            counter.set_value(value.to_f64());
+            self.add(labels, |metric| metric.set_counter(counter));
+        } else {
+            let mut gauge = proto::Gauge::default();
+            gauge.set_value(value.to_f64());
+            self.add(labels, |metric| metric.set_gauge(gauge));
+        }
     }
 
-    /// A family of one sample without labels.
-    pub fn single(&mut self, name: &'static str, kind: Kind, help: &str, value: impl Display) {
+    /// Adds a family with one sample and no labels.
+    pub fn single(&mut self, name: &str, kind: Kind, help: &str, value: impl Sample) {
         self.family(name, kind, help);
         self.sample(&[], value);
     }
 
-    /// One histogram: its upper bounds with the counts *in* each bucket (not yet summed up), then what is above all.
+    /// Adds a histogram. `counts` are not cumulative, and end with the count above the last bound.
     pub fn histogram(&mut self, labels: &[(&str, &str)], bounds: &[f64], counts: &[u64], sum: f64) {
-        assert_eq!(bounds.len() + 1, counts.len(), "one bucket more than bounds: the one above all");
-        let mut total = 0;
-        for (bound, count) in bounds.iter().zip(counts) {
+        assert_eq!(bounds.len() + 1, counts.len(), "the last bucket has no bound");
+        let (mut histogram, mut total) = (proto::Histogram::default(), 0);
+        let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
             total += count;
-            self.line("_bucket", &[labels, &[("le", &bound.to_string())]].concat(), total);
-        }
-        total += counts[bounds.len()];
-        self.line("_bucket", &[labels, &[("le", "+Inf")]].concat(), total);
-        self.line("_sum", labels, sum);
-        self.line("_count", labels, total);
+            let mut bucket = proto::Bucket::default();
+            bucket.set_upper_bound(*bound);
+            bucket.set_cumulative_count(total);
+            bucket
+        });
+        histogram.set_bucket(buckets.collect());
+        histogram.set_sample_count(counts.iter().sum());
+        histogram.set_sample_sum(sum);
+        self.add(labels, |metric| metric.set_histogram(histogram));
+    }
+
+    pub fn collect(&mut self, collector: &impl Collector) {
+        self.0.extend(collector.collect());
     }
 
     #[must_use]
-    pub fn finish(self) -> String {
-        self.out
+    pub fn into_families(self) -> Vec<MetricFamily> {
+        self.0
     }
 
-    fn line(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
-        self.out.push_str(self.family);
-        self.out.push_str(suffix);
-        for (number, (name, value)) in labels.iter().enumerate() {
-            let open = if number == 0 { '{' } else { ',' };
-            self.write(format_args!("{open}{name}=\"{}\"", Escaped(value)));
-        }
-        if !labels.is_empty() {
-            self.out.push('}');
-        }
-        self.write(format_args!(" {value}\n"));
+    /// Encodes the families that have samples in Prometheus' text format.
+    #[must_use]
+    pub fn finish(mut self) -> String {
+        self.0.retain(|family| !family.get_metric().is_empty());
+        TextEncoder::new().encode_to_string(&self.0).expect("every family has a name and samples")
     }
 
-    fn write(&mut self, arguments: std::fmt::Arguments<'_>) {
-        self.out.write_fmt(arguments).expect("a String takes whatever is written");
+    fn current(&mut self) -> &mut MetricFamily {
+        self.0.last_mut().expect("a family is opened before its samples")
     }
-}
 
-/// A label's value with backslash, quote and line feed escaped.
-struct Escaped<'a>(&'a str);
-
-impl Display for Escaped<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for letter in self.0.chars() {
-            match letter {
-                '\\' => f.write_str("\\\\")?,
-                '"' => f.write_str("\\\"")?,
-                '\n' => f.write_str("\\n")?,
-                other => f.write_char(other)?,
-            }
-        }
-        Ok(())
+    fn add(&mut self, labels: &[(&str, &str)], set_value: impl FnOnce(&mut proto::Metric)) {
+        let pairs = labels.iter().map(|(name, value)| {
+            let mut pair = proto::LabelPair::default();
+            pair.set_name((*name).to_owned());
+            pair.set_value((*value).to_owned());
+            pair
+        });
+        let mut metric = proto::Metric::from_label(pairs.collect());
+        set_value(&mut metric);
+        self.current().mut_metric().push(metric);
     }
 }

@@ -57,6 +57,12 @@ fn end_behind(key: &[u8]) -> Vec<u8> {
     [&[BEHIND_KEY], key, &[0]].concat()
 }
 
+/// How many keys exist now.
+pub fn count_all(read: &impl Read) -> u64 {
+    let zero = bytes::Bytes::from_static(&[0]);
+    count(read, &KeyRange::parse(&zero, &zero))
+}
+
 /// How many keys of `range` exist now.
 pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
     let (from, to) = match range.span() {

@@ -73,6 +73,7 @@ mod tests;
 
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
+pub use count::count_all;
 pub use exchange::{Adoption, Order, retell};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_kv, hash_published};

@@ -89,6 +89,7 @@ pub(super) struct ApplyThread<Io: LogIo> {
     slow_ms: u64,
     /// Reused.
     outcomes: Vec<(Ticket, Outcome)>,
+    operations: Vec<usize>,
     sorted: Sorted,
 }
 
@@ -115,6 +116,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             items,
             slow_ms,
             outcomes: Vec::new(),
+            operations: Vec::new(),
             sorted: Sorted::default(),
         };
         thread.count_leases();
@@ -203,6 +205,7 @@ impl<Io: LogIo> ApplyThread<Io> {
                     self.apply(&mut batch)?;
                     let install = Install::new(&mut lock(&self.staging), &archive);
                     let (before, began) = (self.state.read_view().position, self.shared.host.now());
+                    self.shared.stats.applied.installing.store(1, Relaxed);
                     self.installing = Some(Installation { install, archive, before, began });
                 }
                 ApplyItem::Discard(archive) => lock(&self.staging).discard(&archive)?,
@@ -218,6 +221,8 @@ impl<Io: LogIo> ApplyThread<Io> {
         let entries = std::mem::take(&mut batch.entries);
         batch.bytes = 0;
         let (count, ended) = (entries.len(), leases_ended(&entries[0]));
+        self.operations.clear();
+        self.operations.extend(entries.iter().map(super::apply_stats::operation));
         self.state.set_watched(self.shared.inbox.is_watched());
         let offer_core: fn() = if ENDED_AT_LEISURE.contains(&ended) { thread::yield_now } else { || {} };
         offer_core();
@@ -233,6 +238,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             tracing::warn!(target: "conclave", ?took, expected_duration, entries = count, "apply request took too long");
         }
         self.shared.stats.applies.record(took);
+        self.shared.stats.applied.record(&self.operations, &applied, took);
         Stats::add(&self.shared.stats.applied_entries, count as u64);
         let mut digests = self.shared.findings.digests();
         applied.iter().for_each(|one| digests.add(one.index, one.digest));
@@ -268,6 +274,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         if now.compacted > before.compacted {
             self.shared.reclaim.compacted(now.compacted);
         }
+        self.shared.stats.applied.installing.store(0, Relaxed);
         Stats::add(&self.shared.stats.archives_installed, 1);
         let took_ms = (self.shared.host.now() - began).as_millis();
         let (index, revision) = (archive.index.0, now.revision.0);

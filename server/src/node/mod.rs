@@ -132,6 +132,7 @@ mod publish;
 mod quota;
 mod versions;
 
+mod apply_stats;
 mod apply_thread;
 mod archive_duty;
 mod auto_alarms;

@@ -57,6 +57,7 @@ pub struct Stats {
     /// Each is one write to the engine, of what was committed together.
     pub applies: Histogram,
     pub applied_entries: AtomicU64,
+    pub applied: super::apply_stats::ApplyStats,
     pub slow_applies: AtomicU64,
     /// States that came as an archive.
     pub archives_installed: AtomicU64,

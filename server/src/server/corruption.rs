@@ -48,7 +48,11 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     tracing::info!(?verdict, revision = revision.0, "compared the key space with the other members");
     let me = handle.status().member;
     match verdict {
-        Verdict::Same | Verdict::Partly | Verdict::TooFew => Ok(()),
+        Verdict::Same => {
+            tracing::info!("initial corruption checking passed; no corruption");
+            Ok(())
+        }
+        Verdict::Partly | Verdict::TooFew => Ok(()),
         Verdict::Corrupt(members) if !members.contains(&me) => Ok(()),
         Verdict::Corrupt(_) | Verdict::Unclear => Err(Failure {
             code: node::EXIT_IDENTITY,
@@ -70,8 +74,8 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
         tokio::task::spawn_local(async move {
             loop {
                 tokio::time::sleep(every).await;
-                if leads(&handle) {
-                    look(&handle, &tls, Revision(0)).await;
+                if leads(&handle) && look(&handle, &tls, Revision(0)).await {
+                    tracing::info!("finished peer corruption check");
                 }
             }
         });
@@ -84,6 +88,7 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
                 tokio::time::sleep(every).await;
                 let compacted = handle.read_view().position.compacted;
                 if leads(&handle) && compacted > checked.max(Revision(0)) && look(&handle, &tls, compacted).await {
+                    tracing::info!(revision = compacted.0, "finished compaction hash check");
                     checked = compacted;
                 }
             }

@@ -150,6 +150,7 @@ impl Services {
             calls: calls.iter().chain([&apart]).cloned().collect(),
             quota_bytes: config.quota_bytes,
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
+            feature_gates: config.gates.all.clone(),
             profiles: config.http.profiles,
             health: Checks::default(),
             hashing: tokio::sync::Mutex::default(),

@@ -138,6 +138,8 @@ pub struct Applied {
 #[derive(Clone, Debug, Default)]
 pub struct Effects {
     pub events: Events,
+    /// For metrics only: it omits work that was done before a crash.
+    pub written: Written,
     pub leases: Vec<LeaseEffect>,
     pub compacted: Option<Revision>,
     /// The table of members is another one now.
@@ -146,6 +148,15 @@ pub struct Effects {
     pub issued: Option<Issued>,
     /// Of each entry of raft's kind for changes of the membership, and of no other: what raft is to do.
     pub reconfigured: Option<Reconfigured>,
+}
+
+/// How much an entry changed in the key space.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Written {
+    pub puts: u32,
+    pub deletes: u32,
+    /// Keys and values of the puts.
+    pub put_bytes: u64,
 }
 
 /// What becomes of raft's configuration.

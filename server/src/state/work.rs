@@ -153,6 +153,7 @@ pub(super) struct Work<'w> {
     of_raft: bool,
     pub(super) members_changed: bool,
     pub(super) issued: Option<Issued>,
+    written: super::Written,
     pub(super) reconfigured: Option<Reconfigured>,
 }
 
@@ -178,6 +179,7 @@ impl<'w> Work<'w> {
             of_raft: false,
             members_changed: false,
             issued: None,
+            written: super::Written::default(),
             reconfigured: None,
         }
     }
@@ -281,6 +283,8 @@ impl<'w> Work<'w> {
 
     /// Puts, and moves the key from its old lease to the new one. Returns what it replaced.
     pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
+        self.written.puts += 1;
+        self.written.put_bytes += (key.len() + value.len()) as u64;
         let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
         let before = changes.put(key, value, lease);
         self.emptied.remove(key);
@@ -343,6 +347,7 @@ impl<'w> Work<'w> {
     fn delete_step(&mut self, range: &KeyRange) -> Deleted {
         let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
         let step = changes.delete_parts(range, self.emptied.gaps(range));
+        self.written.deletes += changes.made().0 - self.sub.0;
         self.sub = changes.made();
         self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.detach(&step.kvs);
@@ -356,6 +361,7 @@ impl<'w> Work<'w> {
         while !rest.is_empty() {
             let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
+            self.written.deletes += changes.made().0 - self.sub.0;
             self.sub = changes.made();
             self.events.add(changes.take(), self.writer.limits.events_bytes);
             self.detach(&kvs);
@@ -412,6 +418,7 @@ impl<'w> Work<'w> {
             compacted: self.compacted,
             members_changed: self.members_changed,
             issued: self.issued,
+            written: self.written,
             reconfigured: self.reconfigured,
         };
         Done { position, effects, outcome: self.outcome }

@@ -86,13 +86,13 @@ impl<T> Live<T> {
         };
         match (&known.trouble, &trouble) {
             (before, Some(why)) if before.as_ref() != Some(why) => {
-                tracing::warn!(target: "conclave", why, "a file of TLS changed and cannot be used");
+                tracing::warn!(target: "conclave", why, "failed to reload TLS files");
             }
             (Some(_), None) => {
-                tracing::info!(target: "conclave", files = ?self.files, "files of TLS can be used again")
+                tracing::info!(target: "conclave", files = ?self.files, "TLS files are valid again")
             }
             (None, None) if known.stamps.is_some() => {
-                tracing::info!(target: "conclave", files = ?self.files, "read changed files of TLS");
+                tracing::info!(target: "conclave", files = ?self.files, "reloaded TLS files");
             }
             _ => {}
         }

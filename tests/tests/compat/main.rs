@@ -11,5 +11,6 @@ mod gateway;
 mod listeners;
 mod maintenance;
 mod metrics;
+mod monitoring;
 mod release;
 mod third_party_clients;

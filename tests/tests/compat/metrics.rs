@@ -41,6 +41,9 @@ async fn shown(kind: Kind) -> Result<Families> {
     let leader = &cluster.members[cluster.leader().await?];
     let mut client = Client::connect(&leader.url()).await?;
     client.kv.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await?;
+    client.kv.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await?;
+    let alarm = |action| pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
+    client.maintenance.alarm(alarm(pb::alarm_request::AlarmAction::Activate.into())).await?;
     eventually("a round trip to a peer", async || {
         let page = |path| ask(TcpStream::connect(leader.client)?, "GET", path, &[], "")?.text();
         ["/health", "/livez", "/readyz"].into_iter().try_for_each(|probe| page(probe).map(|_| ()))?;
@@ -79,7 +82,7 @@ async fn every_metric_is_in_the_table() -> Result<()> {
     let mut wrong = Vec::new();
     for (name, of_etcd) in theirs.iter().filter(|(name, _)| !is_go(name)) {
         let fits = match table.get(name).map(String::as_str) {
-            Some("same") => ours.get(name) == Some(of_etcd),
+            Some("same" | "similar") => ours.get(name) == Some(of_etcd),
             Some("not here") => !ours.contains_key(name),
             _ => false,
         };
