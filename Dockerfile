@@ -1,6 +1,10 @@
-# For who builds with Docker: `docker build --tag conclave .`. Which files are in the image, scripts/image.sh says, which packs
-# the same one without Docker.
+# Build with `docker build --tag conclave .`. scripts/image.sh selects the files, and packs the same image without Docker.
 FROM rust:1.95-slim-bookworm AS build
+# The base image has only a C compiler. Debian drops old package versions, so none is pinned.
+# hadolint ignore=DL3008
+RUN apt-get update \
+  && apt-get install --yes --no-install-recommends g++ libclang-dev make \
+  && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
 COPY . .
 RUN make build
