@@ -59,11 +59,12 @@ fn observe(cluster: &Cluster, n: usize) -> Result<Vec<String>> {
         range["header"]["raft_term"].take();
         seen.push(range.to_string());
     }
-    for command in
-        ["endpoint hashkv", "member list", "lease list", "user list", "role get w", "auth status", "get u --user=u:p"]
-    {
+    for command in ["member list", "lease list", "user list", "role get w", "get u --user=u:p"] {
         seen.push(ctl(cluster, n, command)?);
     }
+    let hashes: Value = serde_json::from_str(&ctl(cluster, n, "endpoint hashkv -w json")?)?;
+    seen.push(hashes[0]["HashKV"]["hash"].as_u64().context("a hash")?.to_string());
+    ensure!(ctl(cluster, n, "get a --user=u:p").is_err(), "permissions are not enforced");
     Ok(seen)
 }
 
@@ -204,5 +205,28 @@ fn force_new_cluster_converts_the_last_member_alone() -> Result<()> {
     cluster.start_members(&[1])?;
     assert_eq!(ctl(&cluster, 1, "get a")?, "a\n1\n");
     assert_eq!(ctl(&cluster, 1, "member list")?.lines().count(), 1);
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads etcd 3.4 and 3.5"]
+fn killed_clusters_of_older_releases_convert_under_their_old_flags() -> Result<()> {
+    const FLAGS: [&str; 4] =
+        ["--enable-v2", "--logger=zap", "--experimental-compaction-batch-limit=50", "--snapshot-count=10"];
+    for release in ["etcd-3.5", "etcd-3.4"] {
+        let (mut cluster, program) = (etcd_cluster(3)?, super::applications::install(release)?);
+        for member in &mut cluster.members {
+            member.program = Some(program.clone());
+            member.flags.extend(FLAGS.map(str::to_owned));
+        }
+        cluster.start_members(&ALL)?;
+        populate(&cluster)?;
+        let before = observe(&cluster, 0)?;
+        ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
+        cluster.kind = Kind::Conclave;
+        cluster.members.iter_mut().for_each(|member| member.program = None);
+        cluster.start_members(&ALL)?;
+        assert_eq!(soon(|| observe(&cluster, 0))?, before, "{release}");
+    }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Compatibility with etcd, its tools, third-party clients and earlier releases of Conclave.
 
+mod applications;
 mod binary_swap;
 mod certificate_forms;
 mod conclavectl;

@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Installs a program that the long compatibility tests run, once, into the user's cache, and prints its path.
+#
+#   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5
+#
+# CoreDNS, Traefik and PostgreSQL come from conda-forge and need micromamba.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+name=${1:?name a program}
+cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
+version=$(cat scripts/applications.sh tests/foreign/go-client-3.5.0/* | sha256sum | cut -c1-16)
+out=$cache/application-$name-$version
+
+from_conda() {
+  command -v micromamba >/dev/null || { echo "applications: install micromamba to get $*"; exit 1; }
+  micromamba create --quiet --yes --prefix "$out" --channel conda-forge "$@"
+}
+
+# Unpacks the etcd server of a Debian release, using package lists of its own.
+etcd_from_debian() {
+  mkdir -p "$out/apt/partial" "$out/bin"
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $1 main" >"$out/sources.list"
+  local apt=(apt-get -qq -o "Dir::Etc::SourceList=$out/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$out/apt"
+    -o "Dir::Cache=$out/apt")
+  "${apt[@]}" update
+  (cd "$out/apt" && "${apt[@]}" download etcd-server && dpkg-deb -x etcd-server_*.deb package)
+  mv "$out/apt/package/usr/bin/etcd" "$out/bin/$name"
+  rm -r "$out/apt"
+}
+
+mkdir -p "$cache"
+exec 9>"$out.lock"
+flock 9
+if ! [ -e "$out/complete" ]; then
+  rm -rf "$out"
+  case $name in
+    coredns) from_conda coredns=1.8.4 ;;
+    traefik) from_conda traefik=3.7.1 ;;
+    patroni)
+      from_conda postgresql=17
+      python3 -m venv "$out/python"
+      "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[etcd3,psycopg2-binary]==4.1.5'
+      ln -s ../python/bin/patroni "$out/bin/patroni"
+      ;;
+    go-client-3.5.0) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
+    etcd-3.4) etcd_from_debian bookworm ;;
+    etcd-3.5) etcd_from_debian trixie ;;
+    *) echo "applications: unknown program $name"; exit 2 ;;
+  esac >&2
+  touch "$out/complete"
+fi
+echo "$out/bin/$name"

@@ -1,0 +1,146 @@
+//! Real applications do their main job against Conclave.
+
+use std::{
+    fs,
+    net::{SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    drop_in::{Started, get, soon},
+    etcdctl::Bare,
+    process::{Kind, Options, Server, free_ports, root, run_to_end},
+};
+
+/// Installs a program and returns its path.
+pub(super) fn install(name: &str) -> Result<PathBuf> {
+    let output = Command::new(root().join("scripts/applications.sh")).arg(name).output()?;
+    ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?.trim().into())
+}
+
+fn ctl(server: &Server, arguments: &[&str]) -> Result<String> {
+    let printed = Bare::new(server.client).run(arguments, "")?;
+    ensure!(printed.success, "{printed:?}");
+    Ok(printed.out)
+}
+
+fn await_status(address: SocketAddr, path: &str, status: &str) -> Result<()> {
+    soon(|| {
+        let (head, body) = get(address, path)?;
+        ensure!(head.split(' ').nth(1) == Some(status), "{path}: {head}\n{body}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "long: builds an old Go client"]
+fn go_client_3_5_0_locks_writes_and_watches() -> Result<()> {
+    let program = install("go-client-3.5.0")?;
+    for flag in ["--http2=own", "--http2=hyper"] {
+        let server = Server::start(Kind::Conclave, &Options { flags: vec![flag.to_owned()], ..Options::default() })?;
+        let mut client = Command::new(&program);
+        client.args([server.url(), server.client.to_string()]);
+        let ended = run_to_end(client)?;
+        ensure!(ended.status.success() && ended.stdout == "hello\n", "{flag}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads CoreDNS"]
+fn coredns_resolves_stored_records() -> Result<()> {
+    const QUERY: &[u8] = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\x04test\0\0\x01\0\x01";
+    let (mut coredns, server) =
+        (Command::new(install("coredns")?), Server::start(Kind::Conclave, &Options::default())?);
+    let (corefile, (dns, _)) = (tempfile::NamedTempFile::new()?, free_ports()?);
+    fs::write(
+        &corefile,
+        format!("test:{} {{\nbind {}\netcd {{\nendpoint {}\n}}\n}}\n", dns.port(), dns.ip(), server.url()),
+    )?;
+    coredns.arg("-conf").arg(corefile.path());
+    let mut coredns = Started::new(coredns)?;
+    coredns.until("CoreDNS-")?;
+    let socket = UdpSocket::bind("127.0.0.1:0")?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+    for last in [1, 2] {
+        ctl(&server, &["put", "/skydns/test/web", &format!("{{\"host\":\"192.0.2.{last}\"}}")])?;
+        socket.send_to(QUERY, dns)?;
+        let mut response = [0; 512];
+        let length = socket.recv(&mut response)?;
+        ensure!(response[..length].ends_with(&[192, 0, 2, last]), "{:?}", &response[..length]);
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads Traefik"]
+fn traefik_follows_stored_routes() -> Result<()> {
+    let (mut traefik, server) =
+        (Command::new(install("traefik")?), Server::start(Kind::Conclave, &Options::default())?);
+    let (web, _) = free_ports()?;
+    ctl(&server, &["put", "traefik/http/services/s/loadbalancer/servers/0/url", &server.url()])?;
+    ctl(&server, &["put", "traefik/http/routers/r/service", "s"])?;
+    traefik.args([format!("--entrypoints.web.address={web}"), format!("--providers.etcd.endpoints={}", server.client)]);
+    traefik.args(["--global.checknewversion=false", "--global.sendanonymoususage=false"]);
+    let _traefik = Started::new(traefik)?;
+    for (routed, unrouted) in [("/version", "/health"), ("/health", "/version")] {
+        ctl(&server, &["put", "traefik/http/routers/r/rule", &format!("Path(`{routed}`)")])?;
+        await_status(web, routed, "200")?;
+        await_status(web, unrouted, "404")?;
+    }
+    Ok(())
+}
+
+/// Starts a Patroni node and returns the address of its REST API.
+fn start_patroni(program: &Path, dir: &Path, name: &str, store: SocketAddr) -> Result<(Started, SocketAddr)> {
+    let ((api, postgres), file) = (free_ports()?, dir.join(name).with_extension("yml"));
+    let config = serde_json::json!({
+        "scope": "db",
+        "name": name,
+        "etcd3": { "host": store },
+        "restapi": { "listen": api, "connect_address": api },
+        "bootstrap": { "dcs": { "ttl": 20, "loop_wait": 1, "retry_timeout": 9 }, "initdb": ["no-locale"] },
+        "watchdog": { "mode": "off" },
+        "postgresql": {
+            "listen": postgres,
+            "connect_address": postgres,
+            "data_dir": dir.join(name),
+            "bin_dir": program.parent().context("a directory")?,
+            "pgpass": file.with_extension("pgpass"),
+            "parameters": { "unix_socket_directories": dir, "fsync": "off" },
+            "basebackup": { "checkpoint": "fast" },
+            "authentication": { "superuser": { "username": "postgres" }, "replication": { "username": "replicator" } },
+        },
+    });
+    fs::write(&file, config.to_string())?;
+    // PostgreSQL refuses to run as root. The PID namespace ends its processes together with Patroni.
+    let mut command = Command::new("unshare");
+    command
+        .args(["--map-user=nobody", "--map-group=65534", "--pid", "--mount-proc", "--kill-child"])
+        .arg(program)
+        .arg(file);
+    Ok((Started::new(command)?, api))
+}
+
+#[test]
+#[ignore = "long: downloads Patroni and PostgreSQL"]
+fn patroni_fails_over_when_the_leaders_lease_expires() -> Result<()> {
+    let (program, dir) = (install("patroni")?, tempfile::tempdir()?);
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let leader = || ctl(&server, &["get", "/service/db/leader", "--print-value-only"]);
+    let (mut first, _) = start_patroni(&program, dir.path(), "first", server.client)?;
+    first.until("the leader with the lock")?;
+    let (mut second, api) = start_patroni(&program, dir.path(), "second", server.client)?;
+    second.until("a secondary, and following a leader")?;
+    await_status(api, "/replica?lag=1kB", "200")?;
+    assert_eq!(leader()?, "first\n");
+    drop(first);
+    second.until("promoted self to leader")?;
+    await_status(api, "/primary", "200")?;
+    assert_eq!(leader()?, "second\n");
+    Ok(())
+}
