@@ -25,7 +25,6 @@ pub(super) fn record_start(calls: &Calls, method: Method, headers: &HeaderMap) {
 pub(super) fn record_end(calls: &Calls, method: Method, succeeded: bool, took: Duration) {
     let counts = &calls.methods[method as usize];
     if method.shape() == Shape::Unary {
-        counts.messages_sent.add(succeeded.into());
         counts.durations[usize::from(succeeded)].observe(took);
     }
     match method {

@@ -170,13 +170,15 @@ impl Tally {
         }
     }
 
+    /// Counts a response that is sent as one message.
     pub(super) fn sent(&self, bytes: usize) {
         self.calls.sent(bytes);
+        self.calls.methods[self.method as usize].messages_sent.add(1);
     }
 
     /// Counts a chunk of a response stream.
     pub(super) fn streamed(&mut self, chunk: &[u8]) {
-        self.sent(chunk.len());
+        self.calls.sent(chunk.len());
         self.calls.methods[self.method as usize].messages_sent.add(self.scanner.count(chunk));
     }
 

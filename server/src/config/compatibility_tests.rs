@@ -47,6 +47,7 @@ fn old_flags_and_special_values_keep_their_meaning() {
         ("--grpc-keepalive-interval=-1s", "--grpc-keepalive-interval=0"),
         ("--auth-token=jwt,unknown=1", "--auth-token=jwt"),
         ("--initial-cluster=,default=HTTP://localhost:2380,", ""),
+        ("--max-request-bytes=2147483648", "--max-request-bytes=536870912"),
         ("--max-txn-ops=10000", "--max-txn-ops=10000 --max-txn-all-ops=30000"),
     ] {
         assert_eq!(meaning(config(given)), meaning(config(plain)), "{given}");

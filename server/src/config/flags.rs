@@ -99,7 +99,8 @@ flags! {
         "backend-batch-limit" Number, "0", NoEffect(STORE), "Maximum number of operations before a bbolt commit.";
         "max-txn-ops" Number, "128", Works,
             "Maximum number of entries in each of a transaction's compare, success and failure lists.";
-        "max-request-bytes" Number, "1572864", Works, "Largest request that a client may send, in bytes.";
+        "max-request-bytes" Number, "1572864", Works,
+            "Maximum size of a client request. Values above 512 MiB mean 512 MiB.";
         "max-concurrent-streams" Number, "4294967295", Works,
             "Maximum number of concurrent calls per client connection. 0 and values above 65536 mean 65536.";
         "grpc-keepalive-min-time" Duration, "5s", Works,
@@ -310,8 +311,9 @@ flags! {
             "Close a connection whose client cancels more calls than this before they start, in a row and within 10 seconds.";
         "max-error-resets" Number, "1024", Works,
             "Close a connection on which more calls than this fail with HTTP/2 protocol errors within 10 seconds.";
-        "max-watchers" Number, "100000", Works, "Most watchers of clients at a time; each takes up to 600 bytes.";
-        "max-watchers-per-connection" Number, "10000", Works, "Most of them on one connection, over all its streams.";
+        "max-watchers" Number, "100000", Works, "Maximum number of watchers on this member.";
+        "max-watchers-per-connection" Number, "10000", Works,
+            "Maximum number of watchers on one connection, across all its streams.";
         "max-leases" Number, "1000000", Works, "Maximum number of leases and sessions in the cluster.";
         "max-txn-all-ops" Number, "10000", Works,
             "Maximum number of compares and operations in a transaction, including nested ones. If unset, at least three \
@@ -331,7 +333,8 @@ flags! {
         "max-requests-per-user" Number, "0", Works,
             "Maximum requests per second for each authenticated user, excluding lease renewals. 0 means no limit.";
         "password-threads" Number, "1", Works, "Maximum number of concurrent password checks. Each occupies one core.";
-        "watch-outbox-bytes" Number, "1048576", Works, "Backlog of one watch stream before its watchers lag.";
+        "watch-outbox-bytes" Number, "1048576", Works,
+            "Events buffered for one watch stream. Beyond this, its watchers catch up from the store.";
         "bootstrap" Bool, "false", Works,
             "Create the cluster in --initial-cluster. Reject a data directory that belongs to a different member.";
         "join" Text, "", Works, "Peer URLs of a cluster to join if the data directory is empty.";

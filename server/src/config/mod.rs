@@ -334,7 +334,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         early_election: values.boolean("initial-election-tick-advance"),
         pre_vote: values.boolean("pre-vote"),
         max_txn_ops: values.size("max-txn-ops")?,
-        max_request_bytes: request_bytes(&values)?,
+        max_request_bytes: request_bytes(&values, &mut notes)?,
         max_concurrent_streams: streams(&values),
         http2: Http2::from_str(&values.text("http2"), false).expect("the flag has the same choices"),
         keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
@@ -394,7 +394,7 @@ fn bcrypt_cost(values: &Values<'_>, notes: &mut Vec<Note>) -> u32 {
     cost.unwrap_or_else(|| {
         notes.push(Note {
             warning: true,
-            message: "bcrypt's cost is 4 to 31; the default is taken".to_owned(),
+            message: "--bcrypt-cost must be from 4 to 31; using the default".to_owned(),
             about: ("given", given.to_string()),
         });
         10
@@ -539,12 +539,16 @@ fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
     Ok((blocks, memtables))
 }
 
-fn request_bytes(values: &Values<'_>) -> Result<usize, String> {
-    // A log entry holds a whole request, and one message of gRPC at most the largest 32-bit number.
-    const MOST: u64 = 1 << 30;
-    match values.number("max-request-bytes") {
-        bytes @ 1..=MOST => Ok(usize::try_from(bytes).expect("the bound is below 32 bits")),
-        bytes => Err(format!("--max-request-bytes[{bytes}] must be from 1 to {MOST}")),
+fn request_bytes(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<usize, String> {
+    // A log entry holds a whole request and its header.
+    const MOST: usize = crate::types::MAX_ENTRY_BYTES - (1 << 20);
+    match values.size("max-request-bytes")? {
+        0 => Err(format!("--max-request-bytes[0] must be from 1 to {MOST}")),
+        bytes @ 1..=MOST => Ok(bytes),
+        bytes => {
+            notes.push(Note::warning("requests are limited to 512 MiB", "max-request-bytes", bytes.to_string()));
+            Ok(MOST)
+        }
     }
 }
 

@@ -488,7 +488,12 @@ fn limits_of_who_connects() {
     // None of them can be off by a zero.
     for flag in FLAGS.iter().filter(|flag| flag.variable().starts_with("CONCLAVE_MAX_")) {
         let refused = ask(&[&format!("--{}=0", flag.name)], &[]).is_err();
-        assert_eq!(refused, !["max-open-files", "max-requests-per-user"].contains(&flag.name), "{}", flag.name);
+        assert_eq!(
+            refused,
+            !["max-client-memory-bytes", "max-open-files", "max-requests-per-user"].contains(&flag.name),
+            "{}",
+            flag.name
+        );
     }
     for bad in ["--tls-handshake-timeout=0s", "--request-header-timeout=0s", "--max-header-bytes=100"] {
         assert!(refusal(&[bad]).0.contains("must be"), "{bad}");

@@ -133,19 +133,20 @@ async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
             Greeted::Waiting(_) => {}
         }
         tokio::select! {
-            changed = greeted.changed() => changed.map_err(|_| "the thread of peers is gone".to_owned())?,
-            signal = ends.next() => {
-                tracing::info!(signal, "stopping before the first start was finished");
-                return Ok(false);
-            }
-            _ = say.tick() => {
-                if let Greeted::Waiting(members) = &now {
-                    let members: Vec<_> = members.iter().map(|member| format!("{:x}", member.0)).collect();
-                    let members = members.join(",");
-                    tracing::info!(members, "a first start waits for all other members of the initial cluster");
+                    changed = greeted.changed() => changed.map_err(|_| "the thread of peers is gone".to_owned())?,
+                    signal = ends.next() => {
+                        tracing::info!(signal, "stopping before the first start was finished");
+                        return Ok(false);
+                    }
+                    _ = say.tick() => {
+                        if let Greeted::Waiting(members) = &now {
+                            let members: Vec<_> = members.iter().map(|member| format!("{:x}", member.0)).collect();
+                            let members = members.join(",");
+                            let hint = "start each of them with --initial-cluster-state=new";
+        tracing::info!(members, hint, "a first start waits for all other members of the initial cluster");
+                        }
+                    }
                 }
-            }
-        }
     }
 }
 
