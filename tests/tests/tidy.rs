@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "proxy",
             "traces",
             "unary",
+            "session",
             "places",
             "watch",
             "state",

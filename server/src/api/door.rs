@@ -222,6 +222,7 @@ impl Api {
             record.known(caller.as_ref());
         }
         state::authorize(&view.view, caller.as_ref(), request)?;
+        super::check_rights::authorize(view, caller.as_ref(), request)?;
         Ok(caller)
     }
 

@@ -1,22 +1,26 @@
-//! Health checks that the leader makes: a key below [`ASKED_BELOW`] says who is to be asked, and as long as it answers well, the
-//! lease on which the key hangs is renewed.
+//! Health checks of service instances. The leader runs one for each key under [`CHECKS_PREFIX`].
 //!
-//! So an instance that cannot say that it lives has others that say it: its lease has its record too, and when it is silent for the lease's
-//! time, both are gone for everybody, whatever client they use. Any client can ask for a check by a put, and needs no right but the one
-//! to write the key.
+//! A check with a record publishes it while the instance is healthy (`publish`). A check without one renews the lease of its key.
 //!
 //! *Bounds.* [`MAX_CHECKS`]; a connection goes only to `--health-checks-targets`, by the address that was held against them, follows
 //! nobody elsewhere, and ends with the check's time.
 
 mod probe;
+mod publish;
 
-use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use conclave_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use tokio::task::AbortHandle;
 
 use crate::{
+    api::CHECKS_PREFIX,
     config::Targets,
     metrics::Checked,
     node::Handle,
@@ -24,9 +28,8 @@ use crate::{
     types::{LeaseId, Revision},
 };
 use probe::Probe;
+use publish::Publication;
 
-/// Keys that begin so ask for a check each. `conclave_client` knows it too.
-const ASKED_BELOW: &[u8] = b"conclave/checks/";
 /// Above it the first ones by key are made.
 const MAX_CHECKS: i64 = 10_000;
 /// How often it is looked for keys that came or went.
@@ -76,7 +79,7 @@ pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>)
 /// The keys that ask for a check, as this member has them.
 fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     let view = handle.read_view();
-    let (key, range_end) = (Bytes::from_static(ASKED_BELOW), state::behind(ASKED_BELOW));
+    let (key, range_end) = (Bytes::from_static(CHECKS_PREFIX), state::behind(CHECKS_PREFIX));
     let range = RangeRequest { key, range_end, limit: MAX_CHECKS, ..Default::default() };
     let found = state::query(&range).and_then(|query| state::range_reply(&view.view, view.position, &query));
     let found = found.expect("the present state can be read");
@@ -89,16 +92,15 @@ fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
 /// Asks again and again, until its key is gone.
 async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<Checked>) {
     let key = kv.key.escape_ascii().to_string();
-    let probe = match Probe::parse(&kv.value) {
-        Ok(probe) if kv.lease != 0 => probe,
-        outcome => {
-            let why = outcome.err().unwrap_or_else(|| "its key hangs on no lease that could be kept".to_owned());
+    let (probe, publication) = match Probe::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
+        Ok(check) => check,
+        Err(why) => {
             tracing::warn!(key, why, "a health check cannot be made");
             return;
         }
     };
     let _counted = counts.begin();
-    let mut was = None;
+    let (mut was, mut last_error, mut failing_for, mut probed) = (None, None, Duration::ZERO, Instant::now());
     loop {
         let outcome = probe.ask(&allowed).await;
         if was != Some(outcome.is_ok()) {
@@ -109,11 +111,19 @@ async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<
             was = Some(outcome.is_ok());
         }
         counts.ended(outcome.is_ok());
-        if outcome.is_ok()
-            && let Err(error) = handle.lease_renew(LeaseId(kv.lease)).await
-        {
-            tracing::debug!(key, %error, "a lease was not renewed for its health check");
+        // Time in which this member did not probe does not count against the instance.
+        let round = std::mem::replace(&mut probed, Instant::now()).elapsed().min(probe.longest_round());
+        failing_for = if outcome.is_ok() { Duration::ZERO } else { failing_for + round };
+        let applied = match (&publication, outcome) {
+            (Some(publication), Ok(())) => publication.passed(&handle).await,
+            (Some(publication), Err(_)) => publication.failed(&handle, failing_for).await,
+            (None, Ok(())) => handle.lease_renew(LeaseId(kv.lease)).await.map(drop),
+            (None, Err(_)) => Ok(()),
+        };
+        if let Some(error) = applied.err().filter(|error| Some(*error) != last_error) {
+            tracing::warn!(key, %error, "cannot apply the result of a health check");
         }
+        last_error = applied.err();
         tokio::time::sleep(probe.every()).await;
     }
 }

@@ -53,6 +53,11 @@ impl Probe {
         Ok(probe)
     }
 
+    /// The longest time from one result to the next, unless this process is paused.
+    pub(super) fn longest_round(&self) -> Duration {
+        Duration::from_millis(self.every_ms + self.timeout_ms)
+    }
+
     pub(super) fn every(&self) -> Duration {
         Duration::from_millis(self.every_ms)
     }
