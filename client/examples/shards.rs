@@ -22,7 +22,7 @@ async fn main() -> Result<(), Error> {
         // Those that are revoked have nothing to save, and end at their next write.
         for shard in member.next().await?.gained {
             let client = client.clone();
-            tokio::spawn(async move { while count(&client, &shard).await.is_err_and(|error| error.is_passing()) {} });
+            tokio::spawn(async move { while count(&client, &shard).await.is_err_and(|error| error.is_transient()) {} });
         }
         eprintln!("{name} has {:?}", member.shards().map(Shard::number).collect::<Vec<_>>());
     }

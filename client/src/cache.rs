@@ -152,14 +152,14 @@ impl Cache {
     pub async fn refresh(&self) -> Result<(), Error> {
         let present = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
         let answer = self.shared.client.range(present).await?;
-        self.reach(answer.header.unwrap_or_default().revision).await
+        self.wait_for_revision(answer.header.unwrap_or_default().revision).await
     }
 
     /// Waits until it is as far as a revision, such as that of one's own write.
     ///
     /// # Errors
     /// [`Error::Deadline`]; why it goes no further.
-    pub async fn reach(&self, revision: i64) -> Result<(), Error> {
+    pub async fn wait_for_revision(&self, revision: i64) -> Result<(), Error> {
         let shared = &self.shared;
         let until = Instant::now() + shared.client.options().deadline;
         let mut news = shared.news.subscribe();
@@ -190,7 +190,7 @@ impl Cache {
     /// # Errors
     /// Why the cache goes no further.
     pub async fn until<T>(&self, mut look: impl FnMut(&Listing) -> Option<T>) -> Result<T, Error> {
-        let mut news = self.news();
+        let mut news = self.subscribe();
         loop {
             if let Some(found) = look(&self.list()) {
                 return Ok(found);
@@ -201,21 +201,21 @@ impl Cache {
 
     /// Tells whenever a key has changed, from now on.
     #[must_use]
-    pub fn news(&self) -> News {
+    pub fn subscribe(&self) -> ChangeListener {
         let mut news = self.shared.news.subscribe();
         news.mark_unchanged();
-        News { cache: self.clone(), news, seen: locked(&self.shared.copy).changed }
+        ChangeListener { cache: self.clone(), news, seen: locked(&self.shared.copy).changed }
     }
 }
 
 /// Tells of changes of a [`Cache`]. Who is slow misses none, but hears of many at once.
-pub struct News {
+pub struct ChangeListener {
     cache: Cache,
     news: watch::Receiver<()>,
     seen: i64,
 }
 
-impl News {
+impl ChangeListener {
     /// Comes back when a key has changed since this did last.
     ///
     /// # Errors

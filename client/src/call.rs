@@ -26,7 +26,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, options::Credentials};
+use crate::{Client, error::Error, line::ACQUIRE, options::Credentials};
 
 /// Between attempts of which none reached anybody, doubled each time up to the longest.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -42,6 +42,7 @@ pub(crate) enum Repeat {
     Yes,
     /// Only where the server remembers requests.
     IfRemembered,
+    No,
 }
 
 /// A connection, and which of the endpoints it goes to.
@@ -72,38 +73,50 @@ impl Client {
         T: Message + Clone + 'static,
         R: Message + Default + 'static,
     {
-        Ok(self.call_counted(path, repeat, message, until).await?.0)
+        self.call_counted(path, repeat, message, until, &mut false).await
     }
 
-    /// Also says whether it was asked only once, so that nothing of it can be under way any more.
+    /// Sets `retried` if an attempt was abandoned, which may still reach a member.
     pub(crate) async fn call_counted<T, R>(
         &self,
         path: &'static str,
         repeat: Repeat,
         message: T,
         until: Instant,
-    ) -> Result<(R, bool), Error>
+        retried: &mut bool,
+    ) -> Result<R, Error>
     where
         T: Message + Clone + 'static,
         R: Message + Default + 'static,
     {
         let once: [u8; 16] = rand::random();
         let once = (repeat == Repeat::IfRemembered).then(|| BinaryMetadataValue::from_bytes(&once));
-        let (mut pause, mut renewed, mut is_first) = (FIRST_PAUSE, false, true);
+        let (mut pause, mut renewed) = (FIRST_PAUSE, false);
         loop {
             let link = self.link(until).await?;
             let mut request = self.request(message.clone());
             if let Some(once) = &once {
                 request.metadata_mut().insert_bin("conclave-idempotency-key-bin", once.clone());
             }
-            let Ok(answer) = timeout_at(until, unary(link.channel.clone(), path, request)).await else {
-                return Err(Error::Deadline);
+            if path == ACQUIRE {
+                // `Guard` releases the key of an abandoned acquisition. Saying so lets the server hand a lock over sooner.
+                request.metadata_mut().insert("conclave-lock-cleanup", AsciiMetadataValue::from_static("client"));
+            }
+            let abandon = async {
+                self.failover(&link).await;
+                if !Box::pin(self.may_repeat(repeat, until)).await {
+                    std::future::pending::<()>().await;
+                }
             };
-            let status = match answer {
-                Ok(answer) => return Ok((answer, is_first)),
-                Err(status) => status,
+            let status = match timeout_at(until, attempt(unary(link.channel.clone(), path, request), abandon)).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(status)) => status,
+                Err(_) => {
+                    // The deadline may be too short for a probe. The next call starts with one.
+                    self.leave(&link, self.shared.endpoints.len() > 1);
+                    return Err(Error::Deadline);
+                }
             };
-            is_first = false;
             tracing::debug!(path, endpoint = self.endpoint(link.at), %status, "an attempt failed");
             match judge(&status) {
                 Fate::Refused => return Err(Error::refused(&status)),
@@ -113,15 +126,25 @@ impl Client {
                     renewed = true;
                     continue;
                 }
-                Fate::Lost if repeat == Repeat::IfRemembered && !self.remembers(until).await && !is_mutant() => {
+                Fate::Lost if !self.may_repeat(repeat, until).await => {
+                    self.leave(&link, is_broken(&status));
                     return Err(Error::Unknown(status.message().to_owned()));
                 }
                 Fate::Lost | Fate::NotDone => self.leave(&link, is_broken(&status)),
             }
+            *retried = true;
             if timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(Error::Deadline);
             }
             pause = (pause * 2).min(LONGEST_PAUSE);
+        }
+    }
+
+    async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
+        match repeat {
+            Repeat::Yes => true,
+            Repeat::IfRemembered => self.remembers(until).await || is_mutant(),
+            Repeat::No => false,
         }
     }
 
@@ -152,7 +175,7 @@ impl Client {
                 "/conclave.admin.v1.Admin/Info",
                 self.request(InfoRequest {}),
             );
-            match timeout_at(until, asked).await {
+            match timeout_at(until, attempt(asked, self.failover(&link))).await {
                 Err(_) => return false,
                 Ok(Err(status)) if matches!(judge(&status), Fate::Lost | Fate::NotDone) => {
                     self.leave(&link, is_broken(&status));
@@ -223,11 +246,12 @@ impl Client {
         loop {
             let link = self.link(until).await?;
             let (messages, kept) = begin();
-            let status = match timeout_at(until, self.stream_at(&link, path, messages)).await {
-                Err(_) => return Err(Error::Deadline),
-                Ok(Ok(answers)) => return Ok((answers, kept, link)),
-                Ok(Err(status)) => status,
-            };
+            let status =
+                match timeout_at(until, attempt(self.stream_at(&link, path, messages), self.failover(&link))).await {
+                    Err(_) => return Err(Error::Deadline),
+                    Ok(Ok(answers)) => return Ok((answers, kept, link)),
+                    Ok(Err(status)) => status,
+                };
             match judge(&status) {
                 Fate::Refused => return Err(Error::refused(&status)),
                 Fate::Stranger => self.forget_token(),
@@ -256,6 +280,18 @@ impl Client {
         // A member that is cut off from the others ends the stream, instead of being silent.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         Ok(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::default()).await?.into_inner())
+    }
+}
+
+/// Runs one attempt, and fails it as unavailable if `abandon` completes first.
+pub(crate) async fn attempt<T>(
+    response: impl Future<Output = Result<T, Status>>,
+    abandon: impl Future<Output = ()>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        response = response => response,
+        () = abandon => Err(Status::unavailable("the member does not respond or has no leader")),
     }
 }
 

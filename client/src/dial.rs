@@ -21,7 +21,7 @@ use tonic::{
     transport::{self, Channel},
 };
 
-use crate::endpoint::{Encryption, Endpoint, Place};
+use crate::endpoint::{Address, Encryption, Endpoint};
 
 /// Large answers must not wait for window updates: a range of a million keys moves as fast as the link.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -29,7 +29,7 @@ const CONNECTION_WINDOW: u32 = 8 << 20;
 
 /// How connections are made.
 #[derive(Clone, Debug)]
-pub struct Links {
+pub struct TransportOptions {
     /// What is trusted, and shown; for endpoints that want encryption.
     pub tls: Option<Arc<ClientConfig>>,
     pub dial_timeout: Duration,
@@ -37,7 +37,7 @@ pub struct Links {
     pub keepalive: (Duration, Duration),
 }
 
-impl Default for Links {
+impl Default for TransportOptions {
     fn default() -> Self {
         Self {
             tls: None,
@@ -48,7 +48,7 @@ impl Default for Links {
     }
 }
 
-impl Links {
+impl TransportOptions {
     /// Connects.
     ///
     /// # Errors
@@ -135,12 +135,12 @@ impl Service<Uri> for Connector {
 
 async fn connect(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Bytes>> {
     let plain: Box<dyn Bytes> = match &target.place {
-        Place::Tcp { host, port } => {
+        Address::Tcp { host, port } => {
             let stream = TcpStream::connect((host.as_str(), *port)).await?;
             stream.set_nodelay(true)?;
             Box::new(stream)
         }
-        Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
     };
     let Some(tls) = tls else { return Ok(plain) };
     let name = ServerName::try_from(target.server_name()).map_err(io::Error::other)?;

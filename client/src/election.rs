@@ -10,7 +10,7 @@ use conclave_proto::{
 use tonic::Streaming;
 
 use crate::{
-    Client, Error, Guard, Session,
+    Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
     call::{Fate, judge},
     lock::Mutex,
 };
@@ -45,7 +45,32 @@ impl Election {
     /// Each leader and what it proclaims, from the present one on.
     #[must_use]
     pub fn observe(&self) -> Observer {
-        Observer { client: self.session.client().clone(), name: self.name.clone(), answers: None, seen: 0 }
+        self.session.client().observe(&self.name)
+    }
+}
+
+impl Client {
+    /// Follows the leader of an election, without a session.
+    #[must_use]
+    pub fn observe(&self, election: &str) -> Observer {
+        Observer { client: self.clone(), name: election.to_owned(), answers: None, seen: (0, 0) }
+    }
+
+    /// Returns the key of an election's current leader, if there is one.
+    ///
+    /// # Errors
+    /// The errors of any call.
+    pub async fn leader(&self, election: &str) -> Result<Option<KeyValue>, Error> {
+        Ok(self.participants(election, 1).await?.pop())
+    }
+
+    /// Returns up to `limit` keys (0: all) of a lock or an election in queue order, the holder first.
+    ///
+    /// # Errors
+    /// The errors of any call.
+    pub async fn participants(&self, name: &str, limit: u32) -> Result<Vec<KeyValue>, Error> {
+        let queue = Get::range(Keys::prefix(format!("{name}/"))).ascending(SortTarget::Create).limit(limit);
+        Ok(self.range(queue.into()).await?.kvs)
     }
 }
 
@@ -90,8 +115,8 @@ pub struct Observer {
     client: Client,
     name: String,
     answers: Option<Streaming<LeaderResponse>>,
-    /// Revision of what was told last.
-    seen: i64,
+    /// Create and mod revision of the last value returned. A successor may have written its key before that value.
+    seen: (i64, i64),
 }
 
 impl Observer {
@@ -118,14 +143,19 @@ impl Observer {
                 Ok(Some(answer)) => {
                     let Some(kv) = answer.kv else { continue };
                     // Another member may not have come so far yet.
-                    if kv.mod_revision > self.seen {
-                        self.seen = kv.mod_revision;
+                    if (kv.create_revision, kv.mod_revision) > self.seen {
+                        self.seen = (kv.create_revision, kv.mod_revision);
                         return Ok(kv.value);
                     }
                 }
                 Ok(None) => self.answers = None,
                 Err(status) if judge(&status) == Fate::Refused => return Err(Error::refused(&status)),
-                Err(_) => self.answers = None,
+                Err(status) => {
+                    if judge(&status) == Fate::Stranger {
+                        self.client.forget_token();
+                    }
+                    self.answers = None;
+                }
             }
         }
     }

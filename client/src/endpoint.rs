@@ -7,12 +7,12 @@ use std::path::PathBuf;
 pub struct Endpoint {
     /// As it was given; answers are shown under it.
     pub text: String,
-    pub place: Place,
+    pub place: Address,
     pub tls: Encryption,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Address {
     Tcp { host: String, port: u16 },
     Unix(PathBuf),
 }
@@ -35,7 +35,7 @@ impl Endpoint {
             .chain([("unixs:", Encryption::Always), ("unix:", Encryption::IfConfigured)])
             .find_map(|(prefix, tls)| Some((text.strip_prefix(prefix)?, tls)));
         if let Some((path, tls)) = unix {
-            return Ok(Self { text: text.to_owned(), place: Place::Unix(path.into()), tls });
+            return Ok(Self { text: text.to_owned(), place: Address::Unix(path.into()), tls });
         }
         let (rest, tls) = match text.split_once("://") {
             Some(("https", rest)) => (rest, Encryption::Always),
@@ -50,16 +50,16 @@ impl Endpoint {
         let port = port.parse().map_err(|_| format!("endpoint {text:?} has no port"))?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let host = if host.is_empty() { "localhost" } else { host };
-        Ok(Self { text: text.to_owned(), place: Place::Tcp { host: host.to_owned(), port }, tls })
+        Ok(Self { text: text.to_owned(), place: Address::Tcp { host: host.to_owned(), port }, tls })
     }
 
     /// What the server is called in requests.
     #[must_use]
     pub fn authority(&self) -> String {
         match &self.place {
-            Place::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
-            Place::Tcp { host, port } => format!("{host}:{port}"),
-            Place::Unix(_) => "localhost".to_owned(),
+            Address::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
+            Address::Tcp { host, port } => format!("{host}:{port}"),
+            Address::Unix(_) => "localhost".to_owned(),
         }
     }
 
@@ -67,8 +67,8 @@ impl Endpoint {
     #[must_use]
     pub fn server_name(&self) -> String {
         match &self.place {
-            Place::Tcp { host, .. } => host.clone(),
-            Place::Unix(path) => path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+            Address::Tcp { host, .. } => host.clone(),
+            Address::Unix(path) => path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
         }
     }
 }
@@ -90,7 +90,7 @@ mod tests {
             let target = Endpoint::parse(text).unwrap();
             assert_eq!((target.authority().as_str(), target.tls, target.text.as_str()), (authority, tls, text));
         }
-        assert_eq!(Endpoint::parse("unix:///run/a.sock").unwrap().place, Place::Unix("/run/a.sock".into()));
+        assert_eq!(Endpoint::parse("unix:///run/a.sock").unwrap().place, Address::Unix("/run/a.sock".into()));
         assert_eq!(Endpoint::parse("unixs:b.sock:0").unwrap().server_name(), "b.sock:0");
         for text in ["", "localhost", "http://localhost", "ftp://a:1", "a:b", "a:99999"] {
             assert!(Endpoint::parse(text).is_err(), "{text}");

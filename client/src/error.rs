@@ -9,39 +9,39 @@ use tonic::{Code, Status};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    #[error("no endpoint was given: name the members, such as http://127.0.0.1:2379")]
+    #[error("no endpoint was given; list the members, such as http://127.0.0.1:2379")]
     NoEndpoint,
     #[error("{0}")]
     BadEndpoint(String),
-    #[error("nobody could be reached in time; {endpoint} was tried last: {why}")]
+    #[error("no member could be reached in time; last tried {endpoint}: {why}")]
     Unreachable { endpoint: String, why: String },
     /// Nothing was changed, or nobody knows; a write that ends so was sent, and may still be done.
-    #[error("no answer came in time")]
+    #[error("the request timed out")]
     Deadline,
     /// The connection was lost after a write was sent to a server that does not remember requests.
-    #[error("the write may have been done or not: {0}")]
+    #[error("the write may or may not have been applied: {0}")]
     Unknown(String),
-    #[error("the cluster does not take the user and password: {0}")]
+    #[error("authentication failed: {0}")]
     Login(String),
     /// The server's own answer.
     #[error("{text}")]
     Refused { code: Code, text: String },
-    #[error("the session is over, and so is all that hung on it: begin another one")]
+    #[error("the session ended or its lock was lost; open a new session")]
     SessionLost,
-    #[error("somebody else has it")]
+    #[error("the lock is held by another client")]
     Held,
-    #[error("history does not go back so far any more: read the present state, and go on from there")]
+    #[error("the revision has been compacted; read the current state and continue from there")]
     Compacted,
-    #[error("it is more than {max_bytes} bytes, which is the most that was allowed")]
+    #[error("the data exceeds the limit of {max_bytes} bytes")]
     TooLarge { max_bytes: usize },
     /// Nothing was written.
-    #[error("somebody has written since: look at what stands now, and decide again")]
+    #[error("another client changed the value; read it again and retry")]
     Conflict,
     /// A configuration that stands, and that this instance does not take.
-    #[error("what was written at revision {revision} is not taken: {why}")]
+    #[error("the configuration of revision {revision} was rejected: {why}")]
     Rejected { revision: i64, why: String },
     /// A configuration that was to be written.
-    #[error("this configuration would not be taken, and is not written: {0}")]
+    #[error("the configuration is invalid and was not written: {0}")]
     Invalid(String),
     #[error("there is no such version: it was never written, or is not kept any more")]
     NoVersion,
@@ -51,34 +51,40 @@ pub enum Error {
     #[error("there is no {0}")]
     NoSuch(String),
     /// It is left as it is.
-    #[error("the key {key:?} is not as this recipe writes it ({why}): choose another name, or mend the key")]
+    #[error("the key {key:?} does not have the format of this recipe ({why}); choose another name or repair the key")]
     Foreign { key: String, why: String },
     /// Nothing was added.
-    #[error("it is full: there is room for {most}, until some are finished or discarded")]
+    #[error("it is full: the limit is {most} items; finish or discard some first")]
     Full { most: u32 },
     /// A job, a shard or a partition.
-    #[error("somebody else may have it by now: stop working on it")]
+    #[error("another worker may have taken over; stop this work")]
     Fenced,
     /// Nothing was written.
-    #[error("others came between a hundred times: try later, or with larger batches")]
+    #[error("gave up after 100 write conflicts; retry later or use larger batches")]
     Contended,
     #[error("records of partition {partition} were dropped before they were read: seek to {first} to go on")]
     Trimmed { partition: u32, first: u64 },
-    #[error("the rate is used up: try again in {retry_in:?}")]
+    #[error("rate limit exceeded; try again in {retry_in:?}")]
     Limited { retry_in: Duration },
     /// A transaction or a saga. It stays in the log, and each recovery tries again.
     #[error("{id} is blocked: {why}")]
     Blocked { id: String, why: String },
     /// After [`time_out`](crate::commit::time_out) in a partition, or if a participant lost its data. It stays in the log.
-    #[error("{id} ended otherwise at {participant} than in the log: a person must mend the data")]
+    #[error("{id} has a different outcome at {participant} than in the log; repair the data manually")]
     Split { id: String, participant: String },
 }
 
 impl Error {
     /// Whether it says only that the cluster was away or busy, so that it is worth going on. A write that ends so may have been done.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Deadline | Self::Unknown(_) | Self::Contended)
+    }
+
+    /// Whether work can continue with a new session: the error is transient, or reports a lost session, lock, job or shard.
+    #[must_use]
+    pub fn can_rejoin(&self) -> bool {
+        self.is_transient() || matches!(self, Self::SessionLost | Self::Fenced)
     }
 
     pub(crate) fn foreign(kv: &KeyValue, why: impl Display) -> Self {

@@ -9,7 +9,7 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 
-use crate::{Client, Error, Session, call::Repeat};
+use crate::{Client, Error, Session, call::Repeat, store::until_lost};
 
 /// Keys that a listing asks for at once.
 const PAGE: i64 = 1_000;
@@ -135,6 +135,11 @@ impl Client {
         let answer: DeleteRangeResponse =
             self.call("/etcdserverpb.KV/DeleteRange", Repeat::IfRemembered, request).await?;
         Ok(answer.deleted)
+    }
+
+    /// Completes when the key that was created at `create_revision` no longer exists. Keeps watching through outages.
+    pub async fn deleted(&self, key: impl Into<Bytes>, create_revision: i64) {
+        until_lost(self, key.into(), |kv| kv.create_revision == create_revision).await;
     }
 
     /// Any read that etcd's API knows.

@@ -1,5 +1,5 @@
-//! What services use of Conclave: sessions that end when their holder does, locks that fence, elections,
-//! configuration, and what else services agree upon.
+//! The Rust client of Conclave: keys, sessions, fenced locks, elections, service discovery and other coordination recipes.
+//! Most of it also works with etcd.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), conclave_client::Error> {
@@ -7,37 +7,35 @@
 //!
 //! let client = Options::new(["http://127.0.0.1:2379"]).connect().await?;
 //! let session = Session::begin(&client, SessionOptions::default()).await?;
-//! let guard = session.mutex("jobs/nightly").lock().await?;
-//! // Send the token with whatever is written elsewhere: a resource that refuses a lower one than it has seen is safe from a holder
-//! // that was asleep when its lock went on to somebody else.
+//! let guard = session.mutex("nightly-job").lock().await?;
+//! // Send the token with every write to another system, and have that system reject lower tokens than it has seen.
 //! println!("fencing token {}", guard.token());
 //! guard.release().await?;
 //! # Ok(()) }
 //! ```
 //!
-//! | recipe | guarantees | costs | ends |
-//! |---|---|---|---|
-//! | [`Session`] | what hangs on it is gone soon after its holder, and never before the holder was told | a beat each 200 ms, answered by one member | [`Session::ended`] |
-//! | [`Mutex`], [`RwLock`], [`Semaphore`] | one holder (or as many as there may be), in the order in which they came; tokens that only rise | one write to take, one to give back; a hand-over wakes one waiter | [`Guard::unprotected`] |
-//! | [`Election`] | as a mutex, and everybody can read who leads | the same | [`Guard::unprotected`] |
-//! | [`Mutexes`] | several mutexes, all or none, without a deadlock | as each of them | [`Guards::unprotected`] |
-//! | [`Barrier`], [`Latch`] | nobody goes on before it is open, or before all parts are done | one write to open it, or for each part | never: it stays open |
-//! | [`DoubleBarrier`] | a number of members begin a round together, and end it together | two writes for each member | when all have left or died |
-//! | [`Counter`] | each addition is done once, and its total is exact | one write, however many add at once | never |
-//! | [`Sequence`] | numbers that rise, each told once; without gaps if need be | one write | never |
-//! | [`Config`] | a value that was checked, in memory; a write replaces only what its writer has seen | one watch | [`Config::changed`] |
+//! | Recipe | Guarantee | Cost |
+//! |---|---|---|
+//! | [`Session`] | Its keys are deleted soon after its process dies, and do not expire while it reports [`State::Alive`] | A heartbeat every 200 ms |
+//! | [`Mutex`], [`RwLock`], [`Semaphore`] | Granted in order of arrival, with rising fencing tokens | One write to acquire, one to release, and a read per second and session while held |
+//! | [`Election`], [`LeaderLatch`] | A mutex whose holder every client can observe | The same |
+//! | [`Mutexes`] | Several mutexes, all or none, without deadlock | The same for each |
+//! | [`Barrier`], [`Latch`] | Waiters continue once it is open, or all parts are done | One write to open, or one per part |
+//! | [`DoubleBarrier`] | A group starts and ends a round together | Two writes per member |
+//! | [`Counter`] | Each addition counts exactly once | One write |
+//! | [`Sequence`] | Unique rising numbers, optionally without gaps | One write |
+//! | [`Config`] | A validated value in memory, updated by compare-and-swap | One watch |
 //!
-//! Work is handed out by a [`queue`] or a [`topic`], data by [`placement`]. [`Stm`] changes several keys as one step, [`commit`] several
-//! databases. [`Scheduler`], [`RateLimiter`] and [`Flags`] are one cron, one rate and one set of features for all instances.
+//! A [`queue`] or a [`topic`] distributes work, and [`placement`] distributes data. [`Txn`] and [`Stm`] change several keys atomically, and
+//! [`commit`] several databases. [`Scheduler`], [`RateLimiter`] and [`Flags`] share a cron schedule, a rate limit and feature flags.
+//! [`Registration`], [`Client::register_checked`] and [`Discovery`] publish and find service instances.
 //!
-//! [`Client::put_numbered`] makes keys that sort in the order in which they were made, [`Client::register_checked`] has the cluster ask an
-//! instance that cannot say itself that it lives, and [`Options::trace`] makes calls part of the caller's traces.
+//! # Retries
+//! A read is retried at another member. A write is retried with an idempotency key, so Conclave applies it once. etcd has no such keys: there,
+//! a write whose response is lost fails with [`Error::Unknown`]. [`Client::with_session`] restarts work whose session was lost.
 //!
-//! *Retries.* A read is asked again at the next member. A write is sent again under the same idempotency key, by which Conclave knows
-//! it; etcd does not, and there a write whose answer was lost comes back as [`Error::Unknown`].
-//!
-//! *What a lock cannot do.* A process may be stopped between looking at its lock and writing. [`Guard::is_protected`] is true only while
-//! nobody else can have the lock, by this machine's clock; for what is written after that look there is the fencing token.
+//! # Limits of a lock
+//! A process can be paused between checking [`Guard::is_protected`] and writing. Only the fencing token protects against that.
 
 pub mod balance;
 mod barrier;
@@ -51,18 +49,23 @@ mod double_barrier;
 mod election;
 mod endpoint;
 mod error;
+mod failover;
 mod flags;
 mod hash;
 mod kv;
 mod latch;
+mod lease;
 mod limiter;
 mod line;
 mod lock;
 mod mutexes;
 mod numbered;
 mod options;
+mod pem;
 pub mod placement;
 pub mod queue;
+mod rejoin;
+mod renamed;
 mod scheduler;
 mod sequence;
 mod service;
@@ -70,6 +73,7 @@ mod session;
 mod stm;
 pub mod store;
 pub mod topic;
+mod transaction;
 mod txn;
 mod watch;
 
@@ -81,14 +85,30 @@ use std::sync::{
 use tokio::time::Instant;
 use tonic::{metadata::AsciiMetadataValue, transport};
 
+// Every foreign type in a public signature, so that this crate is the only dependency that a program needs.
+pub use bytes::{self, Bytes};
+pub use conclave_proto::{
+    self as proto,
+    etcdserverpb::{
+        Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, range_request::SortTarget,
+    },
+    mvccpb::{Event, KeyValue, event::EventType},
+};
+pub use http;
+#[cfg(feature = "sqlite")]
+pub use rusqlite;
+pub use rustls::{self, ClientConfig};
+pub use serde_json;
+pub use tonic::{self, Code};
+
 pub use barrier::Barrier;
-pub use cache::{Cache, CacheOptions, News};
+pub use cache::{Cache, CacheOptions, ChangeListener};
 pub use config::{Config, ConfigOptions, Version};
 pub use counter::Counter;
-pub use dial::Links;
+pub use dial::TransportOptions;
 pub use double_barrier::{DoubleBarrier, Entered};
 pub use election::{Election, Leader, Observer};
-pub use endpoint::{Encryption, Endpoint, Place};
+pub use endpoint::{Address, Encryption, Endpoint};
 pub use error::Error;
 pub use flags::{Flag, Flags, Ramp};
 pub use kv::{Keys, Listing};
@@ -97,13 +117,16 @@ pub use limiter::{Rate, RateLimiter};
 pub use lock::{Guard, Mutex, RwLock, Semaphore};
 pub use mutexes::{Guards, Mutexes};
 pub use options::Options;
+pub use rejoin::{Backoff, LeaderLatch};
+pub use renamed::*;
 pub use scheduler::{Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{
     BadRecord, Channel, ChannelOptions, Check, Discovery, Found, Record, Registration, Rejected, Repeatable,
 };
-pub use session::{Pulse, Session, SessionOptions, State};
+pub use session::{Heartbeat, Session, SessionOptions, State};
 pub use stm::{Isolation, Stm};
+pub use transaction::{Delete, Field, Get, Put, Txn, TxnOutcome};
 pub use watch::{Changes, Watcher};
 
 use call::Link;
@@ -171,11 +194,10 @@ impl Client {
     /// The next call logs in again.
     pub(crate) fn forget_token(&self) {
         *locked(&self.shared.token) = None;
-        let at = self.shared.at.load(Relaxed);
-        *locked(&self.shared.channels[at]) = None;
+        self.shared.channels.iter().for_each(|channel| *locked(channel) = None);
     }
 
-    /// The connection in use, or one that is made now: endpoints are tried in order until the time is over.
+    /// The connection in use, or one that is made now: endpoints are tried until the time is over.
     pub(crate) async fn link(&self, until: Instant) -> Result<Link, Error> {
         if let Some(link) = self.current() {
             return Ok(link);
@@ -184,25 +206,15 @@ impl Client {
             return Err(Error::Deadline);
         };
         let mut pause = call::FIRST_PAUSE;
+        let mut last = None;
         loop {
-            let mut last = None;
-            for _ in 0..self.shared.endpoints.len() {
-                if let Some(link) = self.current() {
-                    return Ok(link);
-                }
-                let at = self.shared.at.load(Relaxed);
-                let dialed = tokio::time::timeout_at(until, self.dial(at)).await.unwrap_or(Err(Error::Deadline));
-                match dialed {
-                    Ok(channel) => {
-                        *locked(&self.shared.channels[at]) = Some(channel.clone());
-                        return Ok(Link { channel, at });
-                    }
-                    Err(Error::Unreachable { why, .. }) => {
-                        last = Some(Error::Unreachable { endpoint: self.endpoint(at).to_owned(), why });
-                    }
-                    Err(error) => return Err(error),
-                }
-                self.move_on(at);
+            if let Some(link) = self.current() {
+                return Ok(link);
+            }
+            match tokio::time::timeout_at(until, Box::pin(self.dial())).await {
+                Ok(Err(error @ Error::Unreachable { .. })) => last = Some(error),
+                Ok(dialed) => return dialed,
+                Err(_) => return Err(last.unwrap_or(Error::Deadline)),
             }
             if tokio::time::timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(last.unwrap_or(Error::Deadline));
@@ -217,11 +229,28 @@ impl Client {
         locked(&self.shared.channels[at]).clone().map(|channel| Link { channel, at })
     }
 
-    async fn dial(&self, at: usize) -> Result<transport::Channel, Error> {
-        let dialed = self.options().links.dial(&self.shared.endpoints[at]).await;
-        let channel = dialed.map_err(|why| Error::Unreachable { endpoint: String::new(), why })?;
-        self.log_in(&channel).await?;
-        Ok(channel)
+    async fn dial(&self) -> Result<Link, Error> {
+        let (at, channel) = self.options().links.dial_any(&self.shared.endpoints, self.shared.at.load(Relaxed)).await?;
+        self.shared.at.store(at, Relaxed);
+        let link = Link { channel, at };
+        let why = match store::before(self.failover(&link), self.log_in(&link.channel)).await {
+            Some(Ok(())) => {
+                *locked(&self.shared.channels[at]) = Some(link.channel.clone());
+                return Ok(link);
+            }
+            Some(Err(Error::Unreachable { why, .. })) => why,
+            Some(Err(error)) => return Err(error),
+            None => "no response to the login".to_owned(),
+        };
+        self.move_on(at);
+        Err(Error::Unreachable { endpoint: self.endpoint(at).to_owned(), why })
+    }
+
+    /// Completes when the link's member has failed and the client has switched to a healthy one.
+    pub(crate) async fn failover(&self, link: &Link) {
+        let next = self.options().links.failover(&self.shared.endpoints, link.at, &link.channel).await;
+        *locked(&self.shared.channels[link.at]) = None;
+        let _ = self.shared.at.compare_exchange(link.at, next, Relaxed, Relaxed);
     }
 
     /// The next call goes to another member; if `broken`, this connection is used no more.

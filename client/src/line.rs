@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_proto::{
     conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse},
     etcdserverpb::{
-        PutRequest, RangeRequest, RequestOp, TxnRequest,
+        PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
         compare::CompareResult,
         range_request::{SortOrder, SortTarget},
         request_op::Request,
@@ -20,6 +20,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::{Error, Keys, Session, call::Repeat, txn};
 
+pub(crate) const ACQUIRE: &str = "/conclave.v1.Lock/Acquire";
 /// Who waits for somebody else has no deadline but its session's end.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// Ends the key of a place that others may share.
@@ -54,11 +55,10 @@ impl Wish<'_> {
     }
 }
 
-/// Waits for the turn; the revision that made the place, which fences, and whether the place's number may be used again once it was given
-/// back.
-pub(crate) async fn enter(session: &Session, wish: Wish<'_>) -> Result<(i64, bool), Error> {
+/// Waits for the lock and returns its fencing token. Sets `retried` if an abandoned attempt may still reach a member.
+pub(crate) async fn enter(session: &Session, wish: Wish<'_>, retried: &mut bool) -> Result<i64, Error> {
     if session.is_plain() {
-        return Ok((plainly(session, wish).await?, false));
+        return plainly(session, wish, retried).await;
     }
     let request = AcquireRequest {
         name: Bytes::from(wish.name.to_owned()),
@@ -71,17 +71,20 @@ pub(crate) async fn enter(session: &Session, wish: Wish<'_>) -> Result<(i64, boo
         left: wish.left,
     };
     let until = Instant::now() + FOR_EVER;
-    let path = "/conclave.v1.Lock/Acquire";
-    let (answer, once): (AcquireResponse, _) = session.client().call_counted(path, Repeat::Yes, request, until).await?;
-    Ok((answer.token, once))
+    let answer: AcquireResponse = session.client().call_counted(ACQUIRE, Repeat::Yes, request, until, retried).await?;
+    Ok(answer.token)
 }
 
 /// Gives a place back; false if it was not there any more.
 pub(crate) async fn leave(session: &Session, left: ReleaseRequest) -> Result<bool, Error> {
     let client = session.client();
     if !session.is_plain() {
-        let answer: ReleaseResponse = client.call("/conclave.v1.Lock/Release", Repeat::IfRemembered, left).await?;
-        return Ok(answer.released);
+        let (until, mut retried) = (Instant::now() + client.options().deadline, false);
+        let was_held = session.state() == crate::State::Alive && session.places().held.contains_key(&left.token);
+        let answer: ReleaseResponse =
+            client.call_counted("/conclave.v1.Lock/Release", Repeat::Yes, left, until, &mut retried).await?;
+        // An attempt whose response was lost may have deleted the key.
+        return Ok(answer.released || (retried && was_held));
     }
     let ReleaseRequest { key, token, .. } = left;
     let result = if token == 0 { CompareResult::Greater } else { CompareResult::Equal };
@@ -92,7 +95,7 @@ pub(crate) async fn leave(session: &Session, left: ReleaseRequest) -> Result<boo
 }
 
 /// As etcd's `concurrency` package does it: each waits for the one before it.
-async fn plainly(session: &Session, wish: Wish<'_>) -> Result<i64, Error> {
+async fn plainly(session: &Session, wish: Wish<'_>, retried: &mut bool) -> Result<i64, Error> {
     // Who has just dropped a guard gives that back first.
     tokio::task::yield_now().await;
     let (client, key) = (session.client(), wish.key(session));
@@ -106,11 +109,15 @@ async fn plainly(session: &Session, wish: Wish<'_>) -> Result<i64, Error> {
     let (tell, told) = oneshot::channel();
     let (of, place) = (session.clone(), key.clone());
     tokio::spawn(async move {
-        if let Err(Ok(_)) = tell.send(of.client().txn_again(enter).await) {
+        let (until, mut retried) = (Instant::now() + of.client().options().deadline, false);
+        let entered = of.client().call_counted("/etcdserverpb.KV/Txn", Repeat::Yes, enter, until, &mut retried).await;
+        if let Err((Ok(_), _)) = tell.send((entered, retried)) {
             let _ = leave(&of, ReleaseRequest { key: place, ..Default::default() }).await;
         }
     });
-    let entered = told.await.map_err(|_| Error::SessionLost)??;
+    let entered: Result<TxnResponse, Error>;
+    (entered, *retried) = told.await.map_err(|_| Error::SessionLost)?;
+    let entered = entered?;
     let revision = entered.header.unwrap_or_default().revision;
     let token = txn::found(entered).first().map_or(revision, |kv| kv.create_revision);
     loop {
@@ -131,12 +138,14 @@ async fn before(session: &Session, name: &str, token: i64) -> Result<(Vec<Bytes>
         key,
         range_end: end,
         keys_only: true,
-        max_create_revision: token - 1,
+        max_create_revision: token,
         sort_order: SortOrder::Ascend.into(),
         sort_target: SortTarget::Create.into(),
         ..Default::default()
     };
-    let answer = session.client().range(request).await?;
+    let mut answer = session.client().range(request).await?;
+    // A waiter whose own key is gone must not be granted the lock.
+    answer.kvs.pop_if(|own| own.create_revision == token).ok_or(Error::SessionLost)?;
     let keys = answer.kvs.into_iter().map(|kv| kv.key).collect();
     Ok((keys, answer.header.unwrap_or_default().revision))
 }

@@ -113,23 +113,36 @@ impl Line {
         // From here on there may be a place to give back, whatever happens.
         let key = wish.key(&self.session);
         let unanswered = AtomicUsize::new(0);
-        let mut guard = Guard { session: self.session.clone(), key, token: 0, place: None, is_held: true, unanswered };
+        let mut guard = Guard {
+            session: self.session.clone(),
+            key,
+            token: 0,
+            place: None,
+            is_held: true,
+            may_reappear: true,
+            unanswered,
+        };
+        let mut retried = false;
         let answer = tokio::select! {
-            answer = line::enter(&self.session, wish) => answer,
+            answer = line::enter(&self.session, wish, &mut retried) => answer,
             () = self.session.ended() => Err(Error::SessionLost),
         };
         if matches!(answer, Ok(_) | Err(Error::Held)) {
             along.arrived();
+            guard.may_reappear = retried;
         }
         match answer {
-            Ok((token, once)) => {
+            Ok(token) => {
                 guard.token = token;
-                guard.place = once.then_some(place);
+                guard.place = (!retried && !self.session.is_plain()).then_some(place);
+                self.session.places().held.insert(token, guard.key.clone());
                 Ok(guard)
             }
             Err(error) => {
                 // Conclave gives no place to whom it refuses; elsewhere it is there before it is known whose turn it is.
-                let is_refused = matches!(error, Error::Refused { .. } | Error::Held) && !self.session.is_plain();
+                let is_refused =
+                    matches!(error, Error::Refused { .. } | Error::Held) && !self.session.is_plain() && !retried;
+                guard.may_reappear &= !is_refused;
                 guard.is_held = !is_refused && !matches!(error, Error::SessionLost);
                 Err(error)
             }
@@ -196,6 +209,8 @@ pub struct Guard {
     /// Its number, if that may be used again when it was given back.
     place: Option<u64>,
     is_held: bool,
+    /// An abandoned request may create the key again after the release.
+    may_reappear: bool,
     /// Writes under the lock of which nobody knows whether they were done: while there are some the lock goes on only when the log says
     /// that it was given back, since they may be in front of that.
     unanswered: AtomicUsize,
@@ -252,15 +267,23 @@ impl Guard {
         if answer.succeeded { Ok(answer.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
     }
 
-    /// Whether nobody else can have it, by the clock of this moment.
+    /// Whether the lock is still held. Expiry is reported in advance; a forced release is noticed within about a second.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.session.state() == crate::State::Alive
+        self.session.state() == crate::State::Alive && self.session.places().held.contains_key(&self.token)
     }
 
-    /// Comes back as soon as somebody else may have it.
+    /// Completes when the lock may have passed to another client: the session is in jeopardy, or the key was deleted.
     pub async fn unprotected(&self) {
-        self.session.unprotected().await;
+        if !self.is_protected() {
+            return;
+        }
+        tokio::select! {
+            () = self.session.unprotected() => {}
+            () = self.session.client().deleted(self.key.clone(), self.token) => {
+                self.session.places().held.remove(&self.token);
+            }
+        }
     }
 
     pub(crate) fn session(&self) -> &Session {
@@ -290,6 +313,10 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        self.session.places().held.remove(&self.token);
+        if self.may_reappear {
+            self.session.places().retire(self.key.clone());
+        }
         if self.is_held {
             give_back(&self.session, Left { request: self.request(), number: self.place });
         }

@@ -1,6 +1,10 @@
 //! Several locks at once, without a deadlock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
+    task::Poll,
+};
 
 use conclave_proto::etcdserverpb::Compare;
 use tokio::task::JoinSet;
@@ -81,11 +85,11 @@ impl Guards {
 
     /// Comes back as soon as somebody else may have one of them.
     pub async fn unprotected(&self) {
-        // They hang on one session.
-        match self.0.values().next() {
-            Some(guard) => guard.unprotected().await,
-            None => std::future::pending().await,
-        }
+        let mut each: Vec<_> = self.0.values().map(|guard| Box::pin(guard.unprotected())).collect();
+        poll_fn(|cx| {
+            if each.iter_mut().any(|lost| lost.as_mut().poll(cx).is_ready()) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
     /// Gives all of them back, at once.

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use rustls::ClientConfig;
 
-use crate::{Client, dial::Links, endpoint::Endpoint, error::Error};
+use crate::{Client, dial::TransportOptions, endpoint::Endpoint, error::Error};
 
 /// How to reach a cluster. `Options::new(["http://a:2379", "http://b:2379"]).connect()` is enough for one without TLS and users.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub(crate) endpoints: Vec<String>,
-    pub(crate) links: Links,
+    pub(crate) links: TransportOptions,
     pub(crate) credentials: Option<Credentials>,
     pub(crate) deadline: Duration,
     pub(crate) trace: Trace,
@@ -47,7 +47,7 @@ impl Options {
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
-            links: Links::default(),
+            links: TransportOptions::default(),
             credentials: None,
             deadline: Duration::from_secs(10),
             trace: Trace::default(),
@@ -78,7 +78,7 @@ impl Options {
 
     /// How connections are made, instead of what [`Options::tls`] says and the usual times.
     #[must_use]
-    pub fn links(mut self, links: Links) -> Self {
+    pub fn transport(mut self, links: TransportOptions) -> Self {
         self.links = links;
         self
     }

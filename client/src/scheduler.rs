@@ -17,6 +17,8 @@ use crate::{
     txn,
 };
 
+/// How soon a due run is tried again while the session is in jeopardy.
+const JEOPARDY_RETRY_MS: u64 = 100;
 const LAST: &str = "last";
 /// The time of day is looked at so often at least: it may be set.
 const LOOK_MS: u64 = 60_000;
@@ -111,6 +113,12 @@ impl Scheduler {
                 continue;
             };
             if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
+                if !office.is_protected() {
+                    // The run would be stopped at once, and its scheduled time used up.
+                    let (_, revision) = self.member.step().await?;
+                    home.wait(&*self.member.lease, home.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
+                    continue;
+                }
                 let begun = vec![txn::put(home.key(LAST), encode(&Last { time_s, is_done: false }))];
                 if let Some(written) =
                     home.write(vec![office.fence(), txn::written_at(home.key(LAST), seen)], begun).await?

@@ -49,7 +49,7 @@ fn modified(keys: Keys, result: CompareResult, revision: i64) -> Compare {
     compare(keys, result, CompareTarget::Mod, TargetUnion::ModRevision(revision))
 }
 
-fn compare(keys: Keys, result: CompareResult, target: CompareTarget, with: TargetUnion) -> Compare {
+pub(crate) fn compare(keys: Keys, result: CompareResult, target: CompareTarget, with: TargetUnion) -> Compare {
     Compare {
         result: result.into(),
         target: target.into(),

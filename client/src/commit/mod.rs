@@ -21,10 +21,15 @@ mod two_phase;
 
 pub use journal::{Recovered, Unfinished};
 pub use participant::{Participant, Stage, time_out};
-pub use saga::{Context, Saga, SagaOptions, Setback, Step, Story};
+pub use saga::{Context, Saga, SagaOptions, SagaRecord, Step, StepError};
 #[cfg(feature = "sqlite")]
 pub use sqlite::Sqlite;
 pub use two_phase::{Transaction, TwoPhase, TwoPhaseOptions};
+
+#[doc(hidden)]
+pub use StepError as Setback;
+#[deprecated(note = "renamed to `SagaRecord`")]
+pub type Story = SagaRecord;
 
 /// What others said, as it is kept in the store.
 fn brief(words: &str) -> String {

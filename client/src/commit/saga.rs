@@ -36,7 +36,7 @@ impl Default for SagaOptions {
 
 /// Why a step was not done.
 #[derive(Clone, Debug)]
-pub enum Setback {
+pub enum StepError {
     /// Another attempt may do.
     Passing(String),
     Final(String),
@@ -57,15 +57,15 @@ pub struct Context<'a> {
 /// Both may be called more than once.
 pub trait Step: Send + Sync {
     /// Its output, 16 KiB at most, is kept for later steps and for undoing.
-    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, Setback>>;
+    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, StepError>>;
 
     /// Also called for the step that failed, of which nobody knows how far it came. A `run` that arrives afterwards must do nothing.
-    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), Setback>>;
+    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), StepError>>;
 }
 
 /// What the log says of a saga.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Story {
+pub struct SagaRecord {
     pub steps: Vec<String>,
     pub input: Value,
     pub outputs: Vec<Value>,
@@ -78,7 +78,7 @@ pub struct Story {
     pub setback: String,
 }
 
-impl Story {
+impl SagaRecord {
     fn step(&self) -> Option<usize> {
         let step = if self.failure.is_some() { self.to_undo.checked_sub(1)? } else { self.outputs.len() };
         (step < self.steps.len()).then_some(step)
@@ -109,7 +109,7 @@ impl Saga {
     ///
     /// # Errors
     /// [`Error::NoSuch`]; [`Error::Foreign`].
-    pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<Story>>, Error> {
+    pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<SagaRecord>>, Error> {
         let home = Home::new(store, name);
         home.settings::<Value>(RECIPE).await?;
         Journal(home).unfinished().await
@@ -121,26 +121,26 @@ impl Saga {
         self
     }
 
-    /// Runs it until all is done, or undone ([`Story::failure`]). An id that is known goes on where it was.
+    /// Runs it until all is done, or undone ([`SagaRecord::failure`]). An id that is known goes on where it was.
     ///
     /// # Errors
     /// [`Error::Blocked`] if a step cannot be undone, [`Error::SessionLost`]: it stays for [`recover`](Self::recover).
     /// [`Error::Held`] if somebody else is at it. [`Error::Full`], [`Error::TooLarge`]: it was not begun.
-    pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<Story, Error> {
+    pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<SagaRecord, Error> {
         let steps: Vec<_> = self.steps.iter().map(|(name, _)| name.clone()).collect();
         let are_distinct = (0..steps.len()).all(|step| !steps[..step].contains(&steps[step]));
         require(
             (1..=MAX_BATCH).contains(&steps.len()) && are_distinct,
             "a saga has 1 to 64 steps, each with a name of its own",
         )?;
-        self.drive(session, id, Some(Story { steps, input, ..Story::default() })).await
+        self.drive(session, id, Some(SagaRecord { steps, input, ..SagaRecord::default() })).await
     }
 
     /// Goes on with all that nobody drives.
     ///
     /// # Errors
     /// If the log cannot be read.
-    pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Story>, Error> {
+    pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<SagaRecord>, Error> {
         let mut all = Vec::new();
         for id in self.journal.left().await? {
             all.push((id.clone(), self.drive(session, &id, None).await));
@@ -156,7 +156,7 @@ impl Saga {
         self.journal.until_left(session).await
     }
 
-    async fn drive(&self, session: &dyn Lease, id: &str, first: Option<Story>) -> Result<Story, Error> {
+    async fn drive(&self, session: &dyn Lease, id: &str, first: Option<SagaRecord>) -> Result<SagaRecord, Error> {
         let (entry, mut story) = match self.journal.take(session, id, first).await? {
             Found::Finished(story) => return Ok(story),
             Found::New(entry, story) | Found::Left(entry, story) => (entry, story),
@@ -188,7 +188,7 @@ impl Saga {
         &self,
         session: &dyn Lease,
         entry: &Entry,
-        story: &mut Story,
+        story: &mut SagaRecord,
         step: usize,
     ) -> Result<Option<Value>, Error> {
         let (store, known) = (&self.journal.0.store, self.steps.iter().find(|(name, _)| *name == story.steps[step]));
@@ -213,8 +213,8 @@ impl Saga {
             let (why, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
                 Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),
                 Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),
-                Some(Err(Setback::Final(why))) => (why, true),
-                Some(Err(Setback::Passing(why))) => (why, false),
+                Some(Err(StepError::Final(why))) => (why, true),
+                Some(Err(StepError::Passing(why))) => (why, false),
                 None => continue,
             };
             story.setback = brief(&why);

@@ -281,7 +281,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let answer = client.txn_again(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
         let (done, revision) = (answer.succeeded, answer.header.unwrap_or_default().revision);
         let now = Listing { kvs: txn::found(answer), revision };
-        match cache.reach(revision).await {
+        match cache.wait_for_revision(revision).await {
             Ok(()) => self.shared.look(),
             Err(error) => tracing::debug!(%error, "a configuration is seen later than it was written"),
         }
@@ -309,7 +309,7 @@ impl<T: DeserializeOwned> Shared<T> {
 
     /// Until nobody wants to know any more, or the range cannot be followed.
     async fn follow(&self) {
-        let mut news = self.cache.news();
+        let mut news = self.cache.subscribe();
         loop {
             self.look();
             let ended = tokio::select! {

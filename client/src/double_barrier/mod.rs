@@ -32,7 +32,7 @@ pub struct DoubleBarrier {
 /// Takes part in a round. Dropped, it leaves without waiting for the others.
 #[must_use = "who drops this has left"]
 pub struct Entered {
-    place: Place,
+    place: Address,
     all: Cache,
 }
 
@@ -51,7 +51,7 @@ impl DoubleBarrier {
     /// [`Error::SessionLost`], also if somebody else deleted its key; what any call may come to.
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
-        let place = Place::take(&self.session, &self.name).await?;
+        let place = Address::take(&self.session, &self.name).await?;
         let all = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
         loop {
             let step = all.until(|all| Round::of(&self.name, all).enter(&place.id, self.members));
@@ -71,7 +71,7 @@ impl DoubleBarrier {
                     };
                     let answer = client.txn_again(request).await?;
                     // Also if it was somebody else: what there is to see now is another state.
-                    all.reach(answer.header.unwrap_or_default().revision).await?;
+                    all.wait_for_revision(answer.header.unwrap_or_default().revision).await?;
                 }
             }
         }
@@ -89,21 +89,21 @@ impl Entered {
         if !was_there && self.place.session.state() != State::Alive {
             return Err(Error::SessionLost);
         }
-        self.all.reach(revision).await?;
+        self.all.wait_for_revision(revision).await?;
         let (name, id) = (self.place.name.clone(), self.place.id.clone());
         self.all.until(|all| Round::of(&name, all).is_over_for(&id).then_some(())).await
     }
 }
 
 /// A key that stands for a member, until it is given back or the session ends.
-struct Place {
+struct Address {
     session: Session,
     name: String,
     id: String,
     is_taken: bool,
 }
 
-impl Place {
+impl Address {
     async fn take(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
         // From here on there may be a key to give back, whatever happens.
@@ -130,7 +130,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Address {
     fn drop(&mut self) {
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };

@@ -1,6 +1,10 @@
 //! Shards over the workers that live.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::Compare;
@@ -11,7 +15,7 @@ use tokio::sync::watch;
 use super::{Member, check_slots, table::Table};
 use crate::{
     Error, State,
-    store::{Home, Lease, Store, before, decode},
+    store::{Home, Lease, Store, before, decode, until_lost},
     txn,
 };
 
@@ -130,6 +134,8 @@ pub struct Shard {
     pub(super) lease: Arc<dyn Lease>,
     /// Closed when its member lets go.
     pub(super) held: watch::Receiver<()>,
+    /// Its key was found deleted or overwritten.
+    pub(super) is_lost: Arc<AtomicBool>,
 }
 
 impl Shard {
@@ -161,7 +167,7 @@ impl Shard {
     /// Whether nobody else can have it, by the clock of this moment.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.held.has_changed().is_ok() && self.lease.state() == State::Alive
+        self.held.has_changed().is_ok() && !self.is_lost.load(Relaxed) && self.lease.state() == State::Alive
     }
 
     /// Runs the work, and stops it (at its next await) before somebody else can have the shard.
@@ -169,6 +175,18 @@ impl Shard {
     /// # Errors
     /// [`Error::Fenced`] if it was stopped.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        before(before(self.held.clone().changed(), self.lease.unprotected()), work).await.ok_or(Error::Fenced)
+        before(self.unprotected(), work).await.ok_or(Error::Fenced)
+    }
+
+    /// Completes when the shard may have passed to another worker.
+    pub async fn unprotected(&self) {
+        let taken = async {
+            if !self.is_lost.load(Relaxed) {
+                let key = self.assigner.owner_key(self.number);
+                until_lost(&*self.assigner.home.store, key, |kv| kv.mod_revision == self.token).await;
+                self.is_lost.store(true, Relaxed);
+            }
+        };
+        before(before(self.held.clone().changed(), self.lease.unprotected()), taken).await;
     }
 }

@@ -60,7 +60,7 @@ impl PartitionedCache {
 
     /// Whether it would be read from memory.
     #[must_use]
-    pub fn is_near(&self, key: &[u8]) -> bool {
+    pub fn is_local(&self, key: &[u8]) -> bool {
         self.locate(key).1.is_some()
     }
 
@@ -83,7 +83,7 @@ impl PartitionedCache {
         let answer =
             self.client.txn(conclave_proto::etcdserverpb::TxnRequest { success, ..Default::default() }).await?;
         match self.locate(key).1 {
-            Some(cache) => cache.reach(answer.header.unwrap_or_default().revision).await,
+            Some(cache) => cache.wait_for_revision(answer.header.unwrap_or_default().revision).await,
             None => Ok(()),
         }
     }

@@ -4,7 +4,10 @@
 //! *Invariant*: a shard stops being protected before the request is made that gives it away, and its token is never taken up again, since
 //! that request may still arrive.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
@@ -62,7 +65,7 @@ impl Member {
     ///
     /// # Errors
     /// [`Error::SessionLost`]; what any call may come to.
-    pub async fn weigh(&self, weight: u32) -> Result<(), Error> {
+    pub async fn set_weight(&self, weight: u32) -> Result<(), Error> {
         self.announce(vec![txn::is_there(Keys::one(self.key()))], weight).await
     }
 
@@ -141,6 +144,7 @@ impl Member {
             let stands = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
             if !stands || view.plan.0.node(*number) != Some(&self.id) {
                 held.is_revoked = true;
+                held.shard.is_lost.fetch_or(!stands, Relaxed);
                 self.spent.insert(*number, held.shard.token);
                 moves.revoked.push(held.shard.clone());
             }
@@ -148,8 +152,14 @@ impl Member {
         for (&number, &(_, token)) in view.owners.iter().filter(|(_, (id, _))| *id == self.id) {
             self.held.entry(number).or_insert_with(|| {
                 let (protects, held) = watch::channel(());
-                let shard =
-                    Shard { number, token, assigner: self.assigner.clone(), lease: Arc::clone(&self.lease), held };
+                let shard = Shard {
+                    number,
+                    token,
+                    assigner: self.assigner.clone(),
+                    lease: Arc::clone(&self.lease),
+                    held,
+                    is_lost: Arc::default(),
+                };
                 moves.gained.push(shard.clone());
                 Held { shard, is_revoked: false, _protects: protects }
             });

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -14,7 +14,7 @@ use conclave_proto::etcdserverpb::{Compare, RequestOp, compare::CompareResult};
 use super::{Queue, ticket::Ticket};
 use crate::{
     Error, Keys, State,
-    store::{Lease, before, encode, millis},
+    store::{Lease, before, encode, millis, until_lost},
     txn,
 };
 
@@ -26,6 +26,8 @@ pub struct Claim {
     pub(super) token: i64,
     /// When the last request was sent that wrote it.
     pub(super) since_ms: AtomicU64,
+    /// Its key was found deleted.
+    pub(super) is_lost: AtomicBool,
     pub(super) queue: Queue,
     pub(super) lease: Arc<dyn Lease>,
 }
@@ -69,14 +71,18 @@ impl Claim {
         before(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
     }
 
-    /// Comes back when no more than this is left of the visibility time-out, or the session is in jeopardy.
+    /// Comes back when no more than this is left of the visibility time-out, the session is in jeopardy, or the claim was deleted.
     pub async fn unprotected_within(&self, notice: Duration) {
         let timed_out = async {
             while let left_ms @ 1.. = self.left_ms().saturating_sub(millis(notice)) {
                 self.queue.home.store.pause(left_ms).await;
             }
         };
-        before(self.lease.unprotected(), timed_out).await;
+        let deleted = async {
+            until_lost(&*self.queue.home.store, self.key(), |kv| kv.create_revision == self.token).await;
+            self.is_lost.store(true, Relaxed);
+        };
+        before(self.lease.unprotected(), before(timed_out, deleted)).await;
     }
 
     /// The visibility time-out begins anew.
@@ -132,6 +138,9 @@ impl Claim {
     }
 
     fn left_ms(&self) -> u64 {
+        if self.is_lost.load(Relaxed) {
+            return 0;
+        }
         let until_ms = self.since_ms.load(Relaxed) + u64::from(self.queue.options.visibility_ms);
         until_ms.saturating_sub(self.queue.home.store.steady_ms())
     }

@@ -113,7 +113,7 @@ impl Worker {
         let won = tickets.into_iter().zip(won).filter_map(|(ticket, is_won)| is_won.then_some(ticket)).collect();
         let claim = |(ticket, body)| {
             let (queue, lease) = (self.queue.clone(), Arc::clone(&self.lease));
-            Claim { body, ticket, token, since_ms: sent_ms.into(), queue, lease }
+            Claim { body, ticket, token, since_ms: sent_ms.into(), is_lost: false.into(), queue, lease }
         };
         Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
     }

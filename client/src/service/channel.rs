@@ -19,7 +19,7 @@ use super::{
     attempt::{Ending, Outgoing, code_of},
 };
 use crate::{
-    Endpoint, Links,
+    Endpoint, TransportOptions,
     balance::{
         self, Balancer, BreakerSettings, CircuitBreaker, HedgeDelay, Instance, Method, OutlierSettings, Outliers,
         Permit, Pick, RetryBudget,
@@ -58,7 +58,7 @@ pub struct ChannelOptions {
     /// A second instance is asked when the first takes longer than this quantile of calls does, within a range. Only for calls that may
     /// go out twice.
     pub hedge: Option<(f64, RangeInclusive<Duration>)>,
-    pub links: Links,
+    pub links: TransportOptions,
 }
 
 impl Default for ChannelOptions {
@@ -72,7 +72,7 @@ impl Default for ChannelOptions {
             outliers: OutlierSettings::default(),
             breaker: None,
             hedge: None,
-            links: Links::default(),
+            links: TransportOptions::default(),
         }
     }
 }
@@ -91,7 +91,7 @@ struct Shared {
     state: Sync<State>,
     repeatable: Repeatable,
     key: Option<&'static str>,
-    links: Links,
+    links: TransportOptions,
 }
 
 struct State {
@@ -128,7 +128,7 @@ impl Channel {
         let (repeatable, key, links) = (options.repeatable, options.key, options.links);
         let shared = Arc::new(Shared { state: Sync::new(state), repeatable, key, links });
         // From before the first look, or a change between them would be missed.
-        let mut news = service.news();
+        let mut news = service.subscribe();
         shared.learn(service);
         let (held, mut dropped) = oneshot::channel();
         let (task, service) = (Arc::clone(&shared), service.clone());

@@ -1,21 +1,23 @@
-//! Instances that cannot say themselves that they live: the cluster asks them.
+//! Instances that the cluster probes, because they cannot hold a session themselves.
 
 use std::time::Duration;
 
-use conclave_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, PutRequest, RequestOp, TxnRequest, request_op::Request,
-};
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::Record;
-use crate::{Client, Error, call::Repeat};
+use crate::{
+    Client, Delete, Error, Field, KeyValue, Put,
+    store::{encode, millis},
+};
 
-/// The leader makes the checks that keys below this ask for.
-const ASKED_BELOW: &str = "conclave/checks/";
-/// Between looks whether the first check has passed.
-const LOOK: Duration = Duration::from_millis(200);
+/// The leader runs the checks that are defined under this prefix.
+const CHECKS_PREFIX: &str = "conclave/checks/";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The leader needs a moment to find a new check.
+const MIN_FIRST_WAIT: Duration = Duration::from_secs(3);
+/// The lease only identifies the registration, and must not expire.
+const LEASE_TTL: Duration = Duration::from_secs(50 * 365 * 24 * 3_600);
 
 /// What the cluster asks an instance. Its members connect only to what `--health-checks-targets` allows them.
 #[derive(Clone, Debug, Serialize)]
@@ -30,21 +32,31 @@ pub enum Check {
 }
 
 #[derive(Serialize)]
-struct Asked<'c> {
+struct Definition<'c> {
     #[serde(flatten)]
     check: &'c Check,
     every_ms: u64,
     timeout_ms: u64,
+    record: serde_json::Value,
+    withdraw_after_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remove_after_ms: Option<u64>,
+}
+
+/// The lease of a definition that [`Client::register_checked`] wrote. Other checks may share their lease with unrelated keys.
+fn own_lease(definition: &KeyValue) -> Option<i64> {
+    let value: serde_json::Value = serde_json::from_slice(&definition.value).ok()?;
+    (definition.lease != 0 && value.get("record").is_some()).then_some(definition.lease)
 }
 
 impl Client {
-    /// Registers an instance for as long as the cluster finds it well, whatever becomes of this process: after `patience` without a good
-    /// answer it is gone, and has to be registered again. Comes back when the first check has passed; the lease on which all hangs, to be
-    /// revoked when the instance is to go.
+    /// Registers an instance that the cluster probes. The registration outlives this process.
+    ///
+    /// The record is published when a check passes, withdrawn when checks have failed for `patience`, and published again when one passes.
+    /// Waits for the first publication and returns the ID for [`unregister_checked`](Self::unregister_checked).
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if no check passed in time: the instance is not well, or not among the members' targets. What any call may
-    /// come to.
+    /// [`Error::SessionLost`] if no check passed within `patience`, in which case the registration is undone; the errors of any call.
     pub async fn register_checked(
         &self,
         service: &str,
@@ -52,48 +64,81 @@ impl Client {
         check: &Check,
         patience: Duration,
     ) -> Result<i64, Error> {
-        let ttl = i64::try_from(patience.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
-        // One that is granted twice ends by itself.
-        let request = LeaseGrantRequest { ttl, id: 0 };
-        let granted: LeaseGrantResponse = self.call("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await?;
-        let (begun, lease) = (Instant::now(), granted.id);
-        let every_ms = u64::try_from(granted.ttl).unwrap_or(1) * 1_000 / 4;
-        let asked = Asked { check, every_ms: every_ms.clamp(100, 10_000), timeout_ms: every_ms.clamp(100, 5_000) };
-        let asked = serde_json::to_vec(&asked).expect("names are strings");
-        let put = |key: String, value: Vec<u8>| {
-            let put = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
-            RequestOp { request: Some(Request::RequestPut(put)) }
-        };
-        let key = format!("{service}/{}", record.address);
-        let success = vec![put(format!("{ASKED_BELOW}{key}"), asked), put(key, record.encode())];
-        self.txn_again(TxnRequest { success, ..Default::default() }).await?;
-        loop {
-            tokio::time::sleep(LOOK).await;
-            let request = LeaseTimeToLiveRequest { id: lease, keys: false };
-            let left: LeaseTimeToLiveResponse =
-                self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
-            if left.ttl < 0 {
-                return Err(Error::SessionLost);
-            }
-            // More is left than could be if nobody had renewed it. Servers give each lease up to a third of its time on top.
-            let granted = Duration::from_secs(left.granted_ttl.unsigned_abs());
-            if Duration::from_secs(left.ttl.unsigned_abs()) + begun.elapsed() > granted + granted / 2 {
-                return Ok(lease);
-            }
-        }
+        self.register_checked_with(service, record, check, patience, None).await
     }
 
-    /// Ends what [`register_checked`](Self::register_checked) began.
+    /// Like [`register_checked`](Self::register_checked), and removes the registration once checks have failed for `remove_after`.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// As [`register_checked`](Self::register_checked).
+    pub async fn register_checked_with(
+        &self,
+        service: &str,
+        record: &Record,
+        check: &Check,
+        patience: Duration,
+        remove_after: Option<Duration>,
+    ) -> Result<i64, Error> {
+        let definition = encode(&Definition {
+            check,
+            every_ms: (millis(patience) / 4).clamp(500, 10_000),
+            timeout_ms: (millis(patience) / 4).clamp(500, 5_000),
+            record: serde_json::from_slice(&record.encode()).expect("a record is JSON"),
+            withdraw_after_ms: millis(patience),
+            remove_after_ms: remove_after.map(millis),
+        });
+        let key = format!("{service}/{}", record.address);
+        let check_key = format!("{CHECKS_PREFIX}{key}");
+        let former = self.get(check_key.clone()).await?;
+        let reused = former.as_ref().and_then(own_lease);
+        let lease = match reused {
+            Some(lease) => lease,
+            None => self.grant_lease(LEASE_TTL).await?,
+        };
+        let registered = async {
+            let define = Put::new(check_key.clone(), definition).lease(lease);
+            let defined = self.transaction().then(define).commit().await?.revision;
+            let began = Instant::now();
+            while began.elapsed() < patience.max(MIN_FIRST_WAIT) {
+                sleep(POLL_INTERVAL).await;
+                if self.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
+                    return Ok(lease);
+                }
+            }
+            if let Some(former) = former {
+                let restore = Put::new(former.key, former.value).lease(former.lease);
+                self.transaction().when(Field::mod_revision(check_key).equals(defined)).then(restore).commit().await?;
+            }
+            Err(Error::SessionLost)
+        };
+        let registered = registered.await;
+        if registered.is_err() && reused.is_none() {
+            self.revoke_lease(lease).await?;
+        }
+        registered
+    }
+
+    /// Removes a registration by the ID that [`register_checked`](Self::register_checked) returned.
+    ///
+    /// # Errors
+    /// The errors of any call.
     pub async fn unregister_checked(&self, lease: i64) -> Result<(), Error> {
-        let request = LeaseRevokeRequest { id: lease };
-        let revoked: Result<LeaseRevokeResponse, _> =
-            self.call("/etcdserverpb.Lease/LeaseRevoke", Repeat::Yes, request).await;
-        match revoked {
-            Ok(_) | Err(Error::SessionLost) => Ok(()),
-            Err(error) => Err(error),
+        self.revoke_lease(lease).await
+    }
+
+    /// Removes the health check and the record of a checked instance.
+    ///
+    /// # Errors
+    /// [`Error::NoSuch`] if the instance has no health check; the errors of any call.
+    pub async fn deregister(&self, service: &str, address: &str) -> Result<(), Error> {
+        let key = format!("{service}/{address}");
+        let definition = self.get(format!("{CHECKS_PREFIX}{key}")).await?;
+        let definition =
+            definition.ok_or_else(|| Error::NoSuch(format!("checked instance {address:?} of service {service:?}")))?;
+        self.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
+        match own_lease(&definition) {
+            Some(lease) => self.revoke_lease(lease).await,
+            None => Ok(()),
         }
     }
 }
@@ -103,10 +148,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden() {
-        let check = Check::Http("http://a:1/health".into());
-        let asked = Asked { check: &check, every_ms: 1_000, timeout_ms: 500 };
-        let json = serde_json::to_string(&asked).expect("strings");
-        assert_eq!(json, r#"{"http":"http://a:1/health","every_ms":1000,"timeout_ms":500}"#);
+    fn a_definition_has_the_documented_format() {
+        let (check, record) = (&Check::Tcp("a:1".into()), serde_json::json!({ "Addr": "a:1" }));
+        let definition =
+            Definition { check, every_ms: 900, timeout_ms: 500, record, withdraw_after_ms: 7, remove_after_ms: None };
+        assert_eq!(
+            encode(&definition),
+            r#"{"tcp":"a:1","every_ms":900,"timeout_ms":500,"record":{"Addr":"a:1"},"withdraw_after_ms":7}"#
+        );
     }
 }

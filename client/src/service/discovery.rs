@@ -1,6 +1,6 @@
 //! Who offers a service now.
 
-use crate::{Cache, CacheOptions, Client, Error, Keys, News, balance::Instance};
+use crate::{Cache, CacheOptions, ChangeListener, Client, Error, Keys, balance::Instance};
 
 use super::{BadRecord, Record};
 
@@ -24,7 +24,7 @@ pub struct Found {
 
 /// A key of the service that names no instance.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("instance {id} is passed over: {why}")]
+#[error("instance {id} is ignored: {why}")]
 pub struct Rejected {
     pub id: String,
     pub why: BadRecord,
@@ -48,6 +48,8 @@ impl Discovery {
         for kv in self.cache.list().kvs {
             let id = String::from_utf8_lossy(&kv.key[self.prefix..]).into_owned();
             match Record::decode(&kv.value) {
+                // A slash that is not part of the address marks the key of a nested service.
+                record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}
                 Ok(record) => found.push(Found { id, record }),
                 Err(why) => rejected.push(Rejected { id, why }),
             }
@@ -57,8 +59,8 @@ impl Discovery {
 
     /// Tells whenever something about the instances has changed.
     #[must_use]
-    pub fn news(&self) -> News {
-        self.cache.news()
+    pub fn subscribe(&self) -> ChangeListener {
+        self.cache.subscribe()
     }
 
     /// Waits until all is seen that was registered before this was called.

@@ -3,22 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, RequestOp, TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request,
-};
 use tokio::sync::{oneshot, watch};
 
 use super::Record;
-use crate::{Client, Error, Session, SessionOptions};
+use crate::{Client, Delete, Error, Field, Session, SessionOptions, store::until_lost};
 
 /// Before it is tried again to say what could not be said.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// An instance that others can find, until this is dropped.
 ///
-/// It hangs on a session of its own. Should that be lost, by a long pause or a cluster that was away, the instance comes back by itself.
+/// It hangs on a session of its own. If the session is lost or the key is deleted, the instance registers again.
 #[must_use = "the instance is gone when this is dropped"]
 pub struct Registration {
     record: watch::Sender<Record>,
@@ -113,24 +108,13 @@ impl Keeper {
     /// Takes a key away, unless another process has registered the same address since.
     async fn unsay(&self, session: &Session, record: &Record) -> Result<(), Error> {
         let key = self.key(record);
-        let is_ours = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Lease.into(),
-            key: key.clone(),
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::Lease(session.id())),
-        };
-        let delete = Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() });
-        let txn = TxnRequest {
-            compare: vec![is_ours],
-            success: vec![RequestOp { request: Some(delete) }],
-            failure: Vec::new(),
-        };
-        self.client.txn(txn).await.map(drop)
+        let is_ours = Field::lease(key.clone()).equals(session.id());
+        self.client.transaction().when(is_ours).then(Delete::key(key)).commit().await.map(drop)
     }
 
     async fn keep(mut self, mut session: Session, mut leaving: oneshot::Receiver<()>) {
         loop {
+            let key = self.key(&self.record.borrow());
             tokio::select! {
                 biased;
                 _ = &mut leaving => return session.close().await,
@@ -142,6 +126,8 @@ impl Keeper {
                         session = self.again() => session,
                     };
                 }
+                // A key that another registration has overwritten is left alone until that one removes it.
+                () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
                 // Ends with the registration, and so does `leaving`.
                 _ = self.record.changed() => {
                     let (former, record) = (self.said.borrow().clone(), self.record.borrow_and_update().clone());

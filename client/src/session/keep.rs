@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::{Life, SessionOptions, stream::Stream};
 use crate::{
     Client, Error,
-    call::{Fate, Link, Repeat, is_broken, judge},
+    call::{Fate, Link, Repeat, attempt, is_broken, judge},
 };
 
 /// A member that is silent for so long is left, unless beats are rarer: its machine may be gone without a word, and another one must be
@@ -52,11 +52,10 @@ pub(super) async fn begin(
     dropped: oneshot::Receiver<()>,
 ) -> Result<(i64, bool), Error> {
     let until = Instant::now() + client.options().deadline;
-    let (client, is_lease) = (client.clone(), false);
-    let mut keeper = Keeper { client, options, life, session: 0, streams: 0, is_lease, closing };
+    let mut keeper = Keeper { client: client.clone(), options, life, session: 0, streams: 0, is_lease: false, closing };
     let (stream, link) = loop {
         let link = keeper.client.link(until).await?;
-        let status = match timeout_at(until, keeper.open(&link)).await {
+        let status = match timeout_at(until, attempt(keeper.open(&link), client.failover(&link))).await {
             Err(_) => return Err(Error::Deadline),
             Ok(Ok(Some(stream))) => break (stream, link),
             Ok(Ok(None)) => return Err(Error::SessionLost),
@@ -195,13 +194,8 @@ impl Keeper {
                 {}
             };
             let _ = timeout(FAREWELL, farewell).await;
-        } else {
-            let revoke = pb::LeaseRevokeRequest { id: self.session };
-            let ended =
-                self.client.call::<_, pb::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", Repeat::Yes, revoke);
-            if let Err(error) = ended.await {
-                tracing::debug!(session = self.session, %error, "a session ends when its lease does");
-            }
+        } else if let Err(error) = self.client.revoke_lease(self.session).await {
+            tracing::debug!(session = self.session, %error, "cannot close the session; it will expire");
         }
     }
 }

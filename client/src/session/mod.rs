@@ -1,5 +1,6 @@
 //! Sessions: what hangs on one is gone soon after its holder, and its holder knows for how long nobody else can have it.
 
+mod audit;
 mod keep;
 mod places;
 mod pulse;
@@ -12,7 +13,7 @@ use std::{
 };
 
 pub(crate) use places::{Left, Places};
-pub use pulse::{Pulse, State};
+pub use pulse::{Heartbeat, State};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -64,7 +65,7 @@ struct Inner {
 /// What its task knows of a session.
 struct Life {
     began: Instant,
-    pulse: Sync<Pulse>,
+    pulse: Sync<Heartbeat>,
     /// Rises with each promise, and when it is over.
     news: watch::Sender<()>,
 }
@@ -74,7 +75,7 @@ impl Life {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn pulse<T>(&self, look: impl FnOnce(&mut Pulse, u64) -> T) -> T {
+    fn pulse<T>(&self, look: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
         look(&mut locked(&self.pulse), self.now_ms())
     }
 
@@ -95,7 +96,9 @@ impl Session {
         let closing = Arc::<Notify>::default();
         let (id, is_plain) = keep::begin(client, options, Arc::clone(&life), Arc::clone(&closing), dropped).await?;
         let (client, places) = (client.clone(), Sync::default());
-        Ok(Self { inner: Arc::new(Inner { client, id, is_plain, life, closing, places, _held: held }) })
+        let inner = Arc::new(Inner { client, id, is_plain, life, closing, places, _held: held });
+        tokio::spawn(audit::run(inner.client.clone(), Arc::downgrade(&inner)));
+        Ok(Self { inner })
     }
 
     /// Ends it for all of its clones, and comes back when what hung on it is gone.

@@ -3,9 +3,17 @@
 //! A key that is made and deleted all the time is one key for the store; as many keys would be in the way of whoever reads the line. A
 //! number is used again only when no request is under way any more that could mean the place by it.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::{Duration, Instant},
+};
 
+use bytes::Bytes;
 use conclave_proto::conclave::v1::ReleaseRequest;
+
+/// How many retired keys are checked, and for how long. A key that reappears later stays until the session ends.
+const MAX_RETIRED: usize = 64;
+const RETIRED_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// A place that is to be given back.
 #[derive(Debug)]
@@ -22,9 +30,27 @@ pub(crate) struct Places {
     last: u64,
     free: BTreeSet<u64>,
     left: Vec<Left>,
+    /// The keys of the locks that are held, by token.
+    pub(crate) held: BTreeMap<i64, Bytes>,
+    retired: VecDeque<(Bytes, Instant)>,
 }
 
 impl Places {
+    /// Notes a released key that a delayed request could create again. Its number is never reused.
+    pub(crate) fn retire(&mut self, key: Bytes) {
+        if self.retired.len() == MAX_RETIRED {
+            self.retired.pop_front();
+        }
+        self.retired.push_back((key, Instant::now()));
+    }
+
+    /// The keys to check, each with its expected create revision, or `None` if it should be absent.
+    pub(super) fn expected(&mut self) -> Vec<(Bytes, Option<i64>)> {
+        self.retired.retain(|(_, since)| since.elapsed() < RETIRED_FOR);
+        let held = self.held.iter().map(|(token, key)| (key.clone(), Some(*token)));
+        held.chain(self.retired.iter().map(|(key, _)| (key.clone(), None))).collect()
+    }
+
     /// From 1 on.
     pub(crate) fn take(&mut self) -> u64 {
         self.free.pop_first().unwrap_or_else(|| {

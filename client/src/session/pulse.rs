@@ -21,7 +21,7 @@ pub enum State {
 /// A promise counts from when its beat was *sent*: the server made it later than that, and keeps it for longer. [`Session`](crate::Session)
 /// has one; it is public for those who speak the protocol by other means. All times are ms of the same clock.
 #[derive(Debug, Default)]
-pub struct Pulse {
+pub struct Heartbeat {
     number: u64,
     sent: VecDeque<(u64, u64)>,
     /// Nobody else has what hangs on the session before.
@@ -31,7 +31,7 @@ pub struct Pulse {
     lost: bool,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// A beat is sent now; its number.
     pub fn beat(&mut self, now_ms: u64) -> u64 {
         self.number += 1;
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_promise_counts_from_when_its_beat_was_sent() {
-        let mut pulse = Pulse::default();
+        let mut pulse = Heartbeat::default();
         assert_eq!(pulse.state(0), State::InJeopardy, "nothing was promised yet");
         pulse.open(1_000);
         pulse.answered(0, 600);
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn beats_without_an_answer_are_bounded() {
-        let mut pulse = Pulse::default();
+        let mut pulse = Heartbeat::default();
         for at in 0..1_000 {
             pulse.beat(at);
         }

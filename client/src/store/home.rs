@@ -20,7 +20,7 @@ const MAX_MS: u64 = 1 << 48;
 
 /// The value of `NAME/about`.
 #[derive(Serialize, Deserialize)]
-struct About<T> {
+pub(super) struct About<T> {
     recipe: String,
     version: u32,
     settings: T,
@@ -149,7 +149,10 @@ impl Home {
                 require(former[field] == settings[field], &why)?;
             }
             let about = About { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
-            if former.as_ref() == Some(&settings) || self.swap("about", seen, encode(&about)).await? {
+            let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
+            conditions.push(txn::written_at(self.key("about"), seen));
+            let put = vec![txn::put(self.key("about"), encode(&about))];
+            if former.as_ref() == Some(&settings) || self.write(conditions, put).await?.is_some() {
                 return Ok(());
             }
             attempts.again(&*self.store).await?;

@@ -9,6 +9,7 @@
 //! Applications pass a [`Client`] and a [`Session`], and need nothing of this.
 
 mod home;
+mod nesting;
 mod remembered;
 
 use std::{
@@ -21,7 +22,7 @@ use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 pub(crate) use home::{Attempts, Home, check_name, decode, encode, millis, require};
 pub(crate) use remembered::Remembered;
 
-use crate::{Client, Error, Keys, Session, State};
+use crate::{Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
 
 /// Jobs, records or shards that one request holds at most: half of the operations that servers allow by default.
 pub const MAX_BATCH: usize = 64;
@@ -74,7 +75,7 @@ impl Store for Client {
         let (Ok(runtime), client) = (tokio::runtime::Handle::try_current(), self.clone()) else { return };
         runtime.spawn(async move {
             for _ in 0..GIVE_BACK_ATTEMPTS {
-                if !client.txn_again(request.clone()).await.is_err_and(|error| error.is_passing()) {
+                if !client.txn_again(request.clone()).await.is_err_and(|error| error.is_transient()) {
                     return;
                 }
             }
@@ -132,5 +133,31 @@ pub(crate) async fn before<T>(end: impl Future, work: impl Future<Output = T>) -
         biased;
         _ = end => None,
         done = work => Some(done),
+    }
+}
+
+/// Completes when a key is deleted, or `is_ours` no longer holds for it.
+pub(crate) async fn until_lost(store: &dyn Store, key: Bytes, is_ours: impl Fn(&KeyValue) -> bool) {
+    /// Work that ends sooner costs no request.
+    const START_MS: u64 = 50;
+    const RETRY_MS: u64 = 500;
+    /// A watch on a hung member is silent, whereas a read fails over.
+    const REREAD_MS: u64 = 5_000;
+    let key = Keys::one(key);
+    store.pause(START_MS).await;
+    loop {
+        if let Ok(response) = store.read(vec![txn::read(key.clone())]).await {
+            let revision = response.header.unwrap_or_default().revision;
+            if !txn::found(response).first().is_some_and(&is_ours) {
+                return;
+            }
+            if before(store.pause(REREAD_MS), store.changed(key.clone(), revision))
+                .await
+                .is_none_or(|woken| woken.is_ok())
+            {
+                continue;
+            }
+        }
+        store.pause(RETRY_MS).await;
     }
 }

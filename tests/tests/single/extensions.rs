@@ -173,11 +173,24 @@ async fn the_cluster_asks_who_is_well() -> Result<()> {
     ensure!(client.list(&Keys::prefix("tcp/")).await?.kvs.len() == 1, "it takes connections");
     client.unregister_checked(tcp).await?;
     let left = client.list(&Keys::prefix("conclave/checks/")).await?.kvs;
-    ensure!(left.len() == 1 && client.list(&Keys::prefix("tcp/")).await?.kvs.is_empty(), "{left:?}");
+    ensure!(left.len() == 2 && client.list(&Keys::prefix("tcp/")).await?.kvs.is_empty(), "{left:?}");
     let refused = client.register_checked("web", &record, &http, second).await;
     ensure!(matches!(refused, Err(Error::SessionLost)), "{refused:?}");
+    well.send(true)?;
+    eventually("a recovered instance", async || {
+        ensure!(client.list(&Keys::prefix("web/")).await?.kvs.len() == 1, "it is not published");
+        Ok(())
+    })
+    .await?;
+    let lease = client.register_checked_with("web", &record, &http, second, Some(second / 2)).await?;
+    well.send(false)?;
+    eventually("the removal of a failed instance", async || {
+        ensure!(client.lease_time_to_live(lease).await?.is_none(), "it is registered");
+        Ok(())
+    })
+    .await?;
     // Nobody is asked who is not allowed.
-    let other = Check::Tcp("127.0.0.1:1".replace("127.0.0.1", "[::1]"));
+    let other = Check::Tcp("[::1]:1".to_owned());
     ensure!(client.register_checked("else", &record, &other, second).await.is_err(), "it is not among the targets");
     Ok(())
 }

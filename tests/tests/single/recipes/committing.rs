@@ -9,8 +9,8 @@ use std::{
 use conclave_client::{
     Error, Session,
     commit::{
-        Context, Participant, Saga, SagaOptions, Setback, Sqlite, Stage, Step, Transaction, TwoPhase, TwoPhaseOptions,
-        time_out,
+        Context, Participant, Saga, SagaOptions, Sqlite, Stage, Step, StepError, Transaction, TwoPhase,
+        TwoPhaseOptions, time_out,
     },
     store::BoxFuture,
 };
@@ -213,21 +213,21 @@ pub(crate) async fn the_time_out_rule_is_right_unless_they_are_cut_apart(store: 
 pub(crate) struct Letter(pub(crate) char, pub(crate) Arc<Mutex<Vec<char>>>);
 
 impl Stepping<Letter> {
-    async fn write(&self, letter: char, context: &Context<'_>) -> Result<(), Setback> {
+    async fn write(&self, letter: char, context: &Context<'_>) -> Result<(), StepError> {
         let written = async {
             self.inner.1.lock().unwrap().push(letter);
-            if context.input.as_str().unwrap().contains(letter) { Err(Setback::Passing("no".into())) } else { Ok(()) }
+            if context.input.as_str().unwrap().contains(letter) { Err(StepError::Passing("no".into())) } else { Ok(()) }
         };
-        self.call(Setback::Final("gone".into()), written).await
+        self.call(StepError::Final("gone".into()), written).await
     }
 }
 
 impl Step for Stepping<Letter> {
-    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, Setback>> {
+    fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, StepError>> {
         Box::pin(async { self.write(self.inner.0, context).await.map(|()| json!(context.outputs.len())) })
     }
 
-    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), Setback>> {
+    fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), StepError>> {
         Box::pin(self.write(self.inner.0.to_ascii_uppercase(), context))
     }
 }

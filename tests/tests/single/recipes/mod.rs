@@ -6,6 +6,7 @@ mod committing;
 mod configuring;
 mod counting;
 mod link;
+mod locking;
 mod meeting;
 mod sharing;
 mod steps;
@@ -128,6 +129,13 @@ macro_rules! recipes {
 }
 
 recipes! {
+    locking::a_late_acquire_neither_removes_nor_leaks_a_key,
+    locking::guards_notice_a_forced_release,
+    locking::a_latch_leads_again_after_losing_its_session,
+    locking::an_observer_sees_a_successor_that_queued_before_a_proclamation,
+    locking::transactions_and_leases,
+    locking::nested_names_do_not_collide,
+    locking::a_registration_restores_its_key,
     configuring::all_have_what_was_written,
     configuring::what_other_tools_write_wrongly_is_not_taken,
     configuring::former_versions_come_back,

@@ -58,7 +58,7 @@ pub(crate) async fn a_ring_moves_by_plan_and_caches_follow(store: Store) {
         [(&a, "a"), (&b, "b")].map(|(cache, node)| cache.serve(node, CacheOptions::default()).map(drop).boxed_local());
     let settles = async {
         while !ring.placement().await.unwrap().moves().is_empty()
-            || (0..50).any(|key| a.is_near(&[key]) == b.is_near(&[key]))
+            || (0..50).any(|key| a.is_local(&[key]) == b.is_local(&[key]))
         {}
         ring.placement().await.unwrap()
     };

@@ -1,0 +1,57 @@
+//! Plain leases, which the caller renews. A [`Session`](crate::Session) is a lease that renews itself.
+
+use std::time::Duration;
+
+use conclave_proto::etcdserverpb as pb;
+
+use crate::{Client, Error, call::Repeat};
+
+impl Client {
+    /// Grants a lease and returns its ID. `ttl` is rounded up to whole seconds.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if `ttl` is too large; the errors of any call.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<i64, Error> {
+        let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
+        // With an ID of our own choice, a retry cannot grant a second lease.
+        let request = pb::LeaseGrantRequest { ttl, id: rand::random_range(1..i64::MAX) };
+        match self.call::<_, pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await {
+            Err(Error::Refused { text, .. }) if text == "etcdserver: lease already exists" => Ok(request.id),
+            granted => granted.map(|granted| granted.id),
+        }
+    }
+
+    /// Restarts the TTL of a lease and returns it.
+    ///
+    /// # Errors
+    /// [`Error::SessionLost`] if the lease has ended; the errors of any call.
+    pub async fn renew_lease(&self, id: i64) -> Result<Duration, Error> {
+        // A stream of one request and one response is encoded like a unary call.
+        let renewed: pb::LeaseKeepAliveResponse =
+            self.call("/etcdserverpb.Lease/LeaseKeepAlive", Repeat::Yes, pb::LeaseKeepAliveRequest { id }).await?;
+        if renewed.ttl > 0 { Ok(Duration::from_secs(renewed.ttl.unsigned_abs())) } else { Err(Error::SessionLost) }
+    }
+
+    /// Returns the remaining time of a lease, or `None` if it has ended.
+    ///
+    /// # Errors
+    /// The errors of any call.
+    pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<Duration>, Error> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let left: pb::LeaseTimeToLiveResponse =
+            self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
+        Ok(u64::try_from(left.ttl).ok().map(Duration::from_secs))
+    }
+
+    /// Ends a lease and deletes its keys. Succeeds if it has already ended.
+    ///
+    /// # Errors
+    /// The errors of any call.
+    pub async fn revoke_lease(&self, id: i64) -> Result<(), Error> {
+        let request = pb::LeaseRevokeRequest { id };
+        match self.call::<_, pb::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", Repeat::Yes, request).await {
+            Ok(_) | Err(Error::SessionLost) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

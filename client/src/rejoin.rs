@@ -1,0 +1,124 @@
+//! Work that outlives its session: a loop that opens a new one, and a leader latch built on it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use crate::{Client, Error, Leader, Session, SessionOptions, State};
+
+/// Pauses between attempts to reconnect: 100 ms at first, doubled up to 5 s, with jitter.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    /// The last pause and when it began.
+    last: Option<(Duration, Instant)>,
+}
+
+impl Backoff {
+    const FIRST: Duration = Duration::from_millis(100);
+    const LONGEST: Duration = Duration::from_secs(5);
+    const RESET_AFTER: Duration = Duration::from_secs(30);
+
+    /// Waits before the next attempt. Half a minute without a failure resets the pause.
+    pub async fn wait(&mut self) {
+        let recent = self.last.filter(|(_, at)| at.elapsed() < Self::RESET_AFTER);
+        let pause = recent.map_or(Self::FIRST, |(pause, _)| (pause * 2).min(Self::LONGEST));
+        self.last = Some((pause, Instant::now()));
+        sleep(pause.mul_f64(rand::random_range(0.5..=1.0))).await;
+    }
+}
+
+impl Client {
+    /// Runs `work` with a session, and again with a new one each time it fails with an error for which [`Error::can_rejoin`] is true.
+    ///
+    /// ```no_run
+    /// # use conclave_client::{Client, Error, queue::Queue};
+    /// # async fn run(client: &Client, queue: &Queue) -> Result<(), Error> {
+    /// client.with_session(Default::default(), |session| async move {
+    ///     let mut worker = queue.worker(&session);
+    ///     loop {
+    ///         let jobs = worker.claim(1).await?;
+    ///         queue.done(&jobs).await?;
+    ///     }
+    /// }).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The first permanent error.
+    pub async fn with_session<T, F>(
+        &self,
+        options: SessionOptions,
+        mut work: impl FnMut(Session) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut backoff = Backoff::default();
+        loop {
+            let outcome = match Session::begin(self, options).await {
+                Ok(session) => work(session).await,
+                Err(error) => Err(error),
+            };
+            match outcome {
+                Err(error) if error.can_rejoin() => tracing::warn!(%error, "rejoining with a new session"),
+                outcome => return outcome,
+            }
+            backoff.wait().await;
+        }
+    }
+
+    /// Creates a candidate for the election `name`. Observers read `value` while it leads.
+    pub fn leader_latch(&self, name: impl Into<String>, value: impl Into<Bytes>) -> LeaderLatch {
+        LeaderLatch { client: self.clone(), name: name.into(), value: value.into(), options: SessionOptions::default() }
+    }
+}
+
+/// A candidate that stays in an election through outages and lost sessions.
+///
+/// ```no_run
+/// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
+/// client.leader_latch("scheduler", "host-7").run(|leader| async move {
+///     leader.guard().put("schedule", "written only by the leader").await
+/// }).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "it campaigns only while `run` is awaited"]
+pub struct LeaderLatch {
+    client: Client,
+    name: String,
+    value: Bytes,
+    options: SessionOptions,
+}
+
+impl LeaderLatch {
+    /// Sets the timing of the sessions that it opens.
+    pub fn session_options(self, options: SessionOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Runs `work` each time this candidate is elected, and resigns when `work` succeeds.
+    ///
+    /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again.
+    ///
+    /// # Errors
+    /// The first permanent error, as in [`Client::with_session`].
+    pub async fn run<T, F>(&self, work: impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let work = &work;
+        let term = |session: Session| async move {
+            let leader = Arc::new(session.election(&self.name).campaign(self.value.clone()).await?);
+            while session.state() == State::InJeopardy {
+                sleep(Backoff::FIRST).await;
+            }
+            let outcome = leader.run(async { work(leader.clone()).await }).await;
+            // This resigns even if `work` kept a clone of the leader.
+            session.close().await;
+            outcome?
+        };
+        self.client.with_session(self.options, term).await
+    }
+}

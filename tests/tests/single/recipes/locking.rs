@@ -1,0 +1,124 @@
+//! Locks under lost and delayed requests and forced releases, and the basic client API.
+
+use std::time::Duration;
+
+use conclave_client::{
+    Delete, Discovery, Error, Field, Get, Guard, Keys, Put, Record, Registration, Session, SortTarget, queue::Queue,
+};
+use tokio::{sync::mpsc, task::yield_now};
+
+use super::{Store, soon};
+
+async fn acquire(session: &Session, recipe: &str) -> Guard {
+    match recipe {
+        "mutex" => session.mutex("l").lock().await,
+        "try" => session.mutex("l").try_lock().await,
+        "read" => session.rw_lock("l").read().await,
+        _ => session.semaphore("l", 2).acquire().await,
+    }
+    .unwrap()
+}
+
+pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store) {
+    for recipe in ["mutex", "try", "read", "semaphore"] {
+        for arrives_after_release in [false, true] {
+            let session = store.lasting().await;
+            store.link.delay_request();
+            let guard = acquire(&session, recipe).await;
+            if !arrives_after_release {
+                store.link.deliver_request().await;
+            }
+            guard.release().await.unwrap();
+            if arrives_after_release {
+                store.link.deliver_request().await;
+            }
+            soon("the lock", session.mutex("l").lock()).await.unwrap().release().await.unwrap();
+            session.close().await;
+        }
+    }
+}
+
+pub(crate) async fn guards_notice_a_forced_release(store: Store) {
+    let session = store.lasting().await;
+    let (awaited, polled) = (session.mutex("a").lock().await.unwrap(), session.mutex("b").lock().await.unwrap());
+    store.client.delete(&Keys::prefix("a/")).await.unwrap();
+    soon("the loss", awaited.unprotected()).await;
+    assert!(!awaited.is_protected() && polled.is_protected());
+    store.client.delete(&Keys::prefix("b/")).await.unwrap();
+    soon("the loss", async {
+        while polled.is_protected() {
+            yield_now().await;
+        }
+    })
+    .await;
+    assert_eq!(session.state(), conclave_client::State::Alive);
+}
+
+pub(crate) async fn a_latch_leads_again_after_losing_its_session(store: Store) {
+    let (latch, (elected, mut terms)) = (store.client.leader_latch("e", "me"), mpsc::unbounded_channel());
+    tokio::spawn(async move {
+        let work = latch.run(|leader| {
+            elected.send(leader.guard().token()).unwrap();
+            std::future::pending::<Result<(), Error>>()
+        });
+        work.await
+    });
+    let first = soon("an election", terms.recv()).await.unwrap();
+    assert_eq!(store.client.observe("e").next().await.unwrap(), "me");
+    for kv in store.client.participants("e", 0).await.unwrap() {
+        store.client.revoke_lease(kv.lease).await.unwrap();
+    }
+    assert!(soon("an election", terms.recv()).await.unwrap() > first);
+}
+
+pub(crate) async fn an_observer_sees_a_successor_that_queued_before_a_proclamation(store: Store) {
+    let election = store.lasting().await.election("e");
+    let (first, mut observer) = (election.campaign("one").await.unwrap(), election.observe());
+    let _second = tokio::spawn(async move { election.campaign("two").await });
+    soon("a second candidate", async { while store.client.participants("e", 0).await.unwrap().len() < 2 {} }).await;
+    first.proclaim("still one").await.unwrap();
+    assert_eq!(soon("a leader", observer.next()).await.unwrap(), "still one");
+    first.resign().await.unwrap();
+    assert_eq!(soon("a leader", observer.next()).await.unwrap(), "two");
+}
+
+pub(crate) async fn transactions_and_leases(store: Store) {
+    let client = &store.client;
+    let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap();
+    let create = client.transaction().when(Field::version("k/a").equals(0));
+    let create = create.then(Put::new("k/a", "1").lease(lease)).then(Put::new("k/b", "2"));
+    let create = create.otherwise(Get::range(Keys::prefix("k/")).descending(SortTarget::Key).limit(1));
+    assert!(create.clone().commit().await.unwrap().succeeded);
+    let again = create.clone().commit().await.unwrap();
+    assert!(!again.succeeded && matches!(&again.kvs[0][..], [kv] if kv.value == "2"), "{again:?}");
+    store.link.lose_answer();
+    assert!(matches!(create.commit().await, Err(Error::Unknown(_))));
+    let take =
+        client.transaction().when(Field::value("k/b").greater_than("1")).then(Delete::key("k/b").return_previous());
+    assert_eq!(take.commit().await.unwrap().kvs[0][0].value, "2");
+
+    assert_eq!(client.renew_lease(lease).await.unwrap().as_secs(), 600);
+    assert!(client.lease_time_to_live(lease).await.unwrap().is_some());
+    client.revoke_lease(lease).await.unwrap();
+    assert_eq!((client.get("k/a").await.unwrap(), client.lease_time_to_live(lease).await.unwrap()), (None, None));
+    assert!(matches!(client.renew_lease(lease).await, Err(Error::SessionLost)));
+}
+
+pub(crate) async fn nested_names_do_not_collide(store: Store) {
+    let client = &store.client;
+    for (name, is_free) in [("a/b", true), ("a/b/ready", false), ("a", false), ("a/bc", true), ("a/b", true)] {
+        assert_eq!(Queue::declare(client, name, Default::default()).await.is_ok(), is_free, "{name}");
+    }
+    for (service, address) in [("api", "http://a:1"), ("api/admin", "b:2")] {
+        client.put(format!("{service}/{address}"), Record::new(address).encode()).await.unwrap();
+    }
+    let (found, rejected) = Discovery::begin(client, "api").await.unwrap().instances();
+    assert!(matches!(&found[..], [only] if only.id == "http://a:1") && rejected.is_empty(), "{found:?}");
+}
+
+pub(crate) async fn a_registration_restores_its_key(store: Store) {
+    let _registration = Registration::begin(&store.client, "web", Record::new("a:1")).await.unwrap();
+    let deleted = store.client.transaction().then(Delete::key("web/a:1")).commit().await.unwrap().revision;
+    let restored = soon("the record", store.client.watch(Keys::one("web/a:1"), deleted + 1).next()).await.unwrap();
+    assert_eq!(restored.events[0].kv.as_ref().unwrap().value, Record::new("a:1").encode());
+}
