@@ -2,6 +2,7 @@
 //!
 //! *Invariants*
 //! - A flag counts more than the environment, which counts more than the context ([`File::fill`]; `tests::flags_win`).
+//! - Credentials go only to the endpoints that they were saved for (`tests::credentials_stay_with_their_endpoints`).
 //! - No password stands in the file, only where one is to be had.
 //! - What cannot be read again is not written ([`write`]).
 
@@ -13,11 +14,14 @@ use std::{
     process::{Command, Stdio},
 };
 
+use conclave_client::{Encryption, Endpoint};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cli::Globals,
+    cli::{DEFAULT_ENDPOINT, Globals, SaidBy},
     failure::{Failure, code},
+    input,
+    print::warn,
 };
 
 /// All that the file holds.
@@ -77,10 +81,10 @@ impl TryFrom<Stated> for Context {
 
     fn try_from(stated: Stated) -> Result<Self, String> {
         for endpoint in stated.endpoints.iter().flatten() {
-            conclave_client::Endpoint::parse(endpoint)?;
+            Endpoint::parse(endpoint)?;
         }
         if stated.endpoints.as_ref().is_some_and(Vec::is_empty) {
-            return Err("`endpoints` names nobody".to_owned());
+            return Err("`endpoints` is empty".to_owned());
         }
         if stated.cert.is_some() != stated.key.is_some() {
             return Err("`cert` and `key` belong together".to_owned());
@@ -118,8 +122,8 @@ impl Secret {
             }
         };
         let cannot = |why: String| Failure::new(code::ERROR, format!("no password from {from}: {why}"));
-        let text = String::from_utf8(text.map_err(|error| cannot(error.to_string()))?);
-        let text = text.map_err(|_| cannot("it is no text".to_owned()))?;
+        let text = String::from_utf8(input::content(&text.map_err(|error| cannot(error.to_string()))?).to_vec());
+        let text = text.map_err(|_| cannot("it is not UTF-8 text".to_owned()))?;
         let first = text.lines().next().filter(|line| !line.is_empty());
         first.map(str::to_owned).ok_or_else(|| cannot("the first line is empty".to_owned()))
     }
@@ -171,14 +175,26 @@ impl File {
 
     /// Puts what the context says where neither a flag nor the environment says anything.
     fn fill(&self, globals: &mut Globals) -> Result<(), Failure> {
-        let said = globals.said.clone();
-        let said = |name: &str| said.contains_key(name);
-        let name = if said("context") { Some(&globals.context) } else { self.current.as_ref() };
-        let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(()) };
-        let Context { endpoints, cacert, cert, key, user, password } = self.get(name)?.clone();
-        if let Some(endpoints) = endpoints.filter(|_| !said("endpoints")) {
-            globals.endpoints = endpoints;
+        let name = if globals.said.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
+        let Some(name) = name.filter(|name| !name.is_empty()).cloned() else { return Ok(()) };
+        let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
+        let own = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
+        let source = globals.said.get(if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" });
+        let is_explicit = source == Some(&SaidBy::Line) && globals.said.get("context") == Some(&SaidBy::Line);
+        if source.is_none() {
+            if !is_subset(&own, &globals.endpoints) {
+                drop_etcdctl_credentials(globals, &name);
+            }
+            globals.endpoints = own;
+        } else if !is_explicit && !is_subset(&globals.endpoints, &own) {
+            if user.is_some() || cert.is_some() || cacert.is_some() {
+                warn(format_args!(
+                    "the credentials of context {name:?} are not used for other endpoints; pass both --context and --endpoints to use them"
+                ));
+            }
+            return Ok(());
         }
+        let said = |name: &str| globals.said.contains_key(name);
         if let Some(cacert) = cacert.filter(|_| !said("cacert")) {
             globals.cacert = cacert;
         }
@@ -193,6 +209,33 @@ impl File {
             globals.secret = password.filter(|_| !said("password"));
         }
         Ok(())
+    }
+}
+
+/// Whether each of `endpoints` has the address of one of `known`, with no weaker encryption.
+fn is_subset(endpoints: &[String], known: &[String]) -> bool {
+    let known: Vec<_> = known.iter().filter_map(|text| Endpoint::parse(text.trim()).ok()).collect();
+    let is_known = |given: Endpoint| {
+        let mut same = known.iter().filter(|known| known.place == given.place);
+        same.any(|known| known.tls == given.tls || known.tls == Encryption::Never || given.tls == Encryption::Always)
+    };
+    endpoints.iter().all(|text| Endpoint::parse(text.trim()).is_ok_and(is_known))
+}
+
+/// etcdctl has no contexts, so its variables were not meant for a context's endpoints.
+fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
+    let Globals { user, password, auth_jwt_token, cert, key, said, .. } = globals;
+    for (flag, value) in
+        [("user", user), ("password", password), ("auth-jwt-token", auth_jwt_token), ("cert", cert), ("key", key)]
+    {
+        if said.get(flag) == Some(&SaidBy::EtcdEnvironment) {
+            said.remove(flag);
+            value.clear();
+            let name = flag.to_uppercase().replace('-', "_");
+            warn(format_args!(
+                "ETCDCTL_{name} is not used for the endpoints of context {context:?}; set CONCLAVECTL_{name} instead"
+            ));
+        }
     }
 }
 
@@ -278,6 +321,31 @@ endpoints = ["https://m1:2379"]
     }
 
     #[test]
+    fn credentials_stay_with_their_endpoints() {
+        let elsewhere = [("ETCDCTL_ENDPOINTS", "c:3")];
+        for (line, environment, are_used) in [
+            ("--endpoints=b:2", &[][..], true),
+            ("--endpoints=https://a:1", &[], true),
+            ("--endpoints=c:3 --context=lab", &[], true),
+            ("--endpoints=a:1,c:3", &[], false),
+            ("--endpoints=http://a:1", &[], false),
+            ("--discovery-srv=other.test", &[], false),
+            ("", &elsewhere, false),
+            ("--context=lab", &elsewhere, false),
+            ("--endpoints=c:3", &[("CONCLAVECTL_CONTEXT", "lab")], false),
+        ] {
+            let globals = filled(line, environment).unwrap();
+            assert_eq!(
+                [globals.secret.is_some(), globals.user == "alice", globals.cert == "/c"],
+                [are_used; 3],
+                "{line}"
+            );
+        }
+        assert_eq!(filled("", &[("ETCDCTL_USER", "bob:secret")]).unwrap().user, "alice");
+        assert_eq!(filled("", &[("CONCLAVECTL_USER", "bob:secret")]).unwrap().user, "bob:secret");
+    }
+
+    #[test]
     fn errors_name_the_line() {
         for (text, error) in [
             ("\n[contexts.a]\npassword = \"x\"\n", "f, line 3: unknown field `password`"),
@@ -308,6 +376,7 @@ endpoints = ["https://m1:2379"]
     fn passwords_come_from_elsewhere() {
         let command = |text: &str| Secret::PasswordCommand(text.to_owned()).read();
         assert_eq!(command("echo secret; echo note").unwrap(), "secret");
+        assert_eq!(command("printf '\u{feff}secret\r\n'").unwrap(), "secret");
         assert!(command("exit 3").is_err() && command("true").is_err());
         assert!(Secret::PasswordFile("/nowhere".into()).read().is_err());
     }

@@ -2,6 +2,8 @@
 
 use std::{fmt, io};
 
+use crate::print::escaped;
+
 /// Exit codes, as scripts around etcdctl test them.
 pub(crate) mod code {
     pub(crate) const ERROR: i32 = 1;
@@ -25,13 +27,15 @@ pub(crate) struct Failure {
     /// Nothing: all was said before.
     text: Option<String>,
     hints: Vec<String>,
+    /// A long-running command can continue with a new session.
+    pub(crate) is_retryable: bool,
 }
 
 impl Failure {
     pub(crate) fn new(code: i32, text: impl Into<String>) -> Self {
         let text = text.into();
         let hints = hint_for(&text).into_iter().map(str::to_owned).collect();
-        Self { code, text: Some(text), hints }
+        Self { code, text: Some(text), hints, is_retryable: false }
     }
 
     pub(crate) fn bad_args(text: impl Into<String>) -> Self {
@@ -40,7 +44,11 @@ impl Failure {
 
     /// Everything worth saying was printed already.
     pub(crate) fn silent(code: i32) -> Self {
-        Self { code, text: None, hints: Vec::new() }
+        Self { code, text: None, hints: Vec::new(), is_retryable: false }
+    }
+
+    pub(crate) fn retryable(self, is_retryable: bool) -> Self {
+        Self { is_retryable, ..self }
     }
 
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -50,7 +58,7 @@ impl Failure {
 
     /// The same, found while doing something that etcdctl names in front.
     pub(crate) fn within(self, code: i32, wrap: impl FnOnce(String) -> String) -> Self {
-        Self { code, text: self.text.map(wrap), hints: self.hints }
+        Self { code, text: self.text.map(wrap), ..self }
     }
 
     pub(crate) fn text(&self) -> &str {
@@ -71,8 +79,8 @@ impl From<io::Error> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(text) = &self.text else { return Ok(()) };
-        writeln!(f, "Error: {text}")?;
-        self.hints.iter().try_for_each(|hint| writeln!(f, "Hint:  {hint}"))
+        writeln!(f, "Error: {}", escaped(text))?;
+        self.hints.iter().try_for_each(|hint| writeln!(f, "Hint:  {}", escaped(hint)))
     }
 }
 
@@ -89,37 +97,37 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "required revision is a future revision",
-        "The store has not come so far; `conclavectl endpoint status` shows it.",
+        "The store has not reached that revision; `conclavectl endpoint status` shows it.",
     ),
     (
         "etcdserver: no leader",
-        "The cluster has no leader: most members must run and reach each other. `conclavectl status` shows who answers.",
+        "The cluster has no leader: most members must run and reach each other. `conclavectl status` shows which members respond.",
     ),
     (
         "etcdserver: not leader",
-        "Only the leader can do this: name all members with --endpoints; `conclavectl status` shows who leads.",
+        "Only the leader can do this: name all members with --endpoints; `conclavectl status` shows the leader.",
     ),
     (
         "etcdserver: request timed out",
-        "No majority agreed in time; the change may or may not have happened. `conclavectl status` shows who answers.",
+        "No majority agreed in time; the change may or may not have happened. `conclavectl status` shows which members respond.",
     ),
     (
         "requested lease not found",
-        "A lease ends when it is not renewed in time; `conclavectl lease list` shows which live.",
+        "A lease ends when it is not renewed in time; `conclavectl lease list` shows the current leases.",
     ),
     ("request is too large", "Raise --max-request-bytes on all members, or store less under one key."),
     ("too many operations in txn", "Raise --max-txn-ops on all members, or split the transaction."),
-    ("user name is empty", "This cluster asks who you are: give --user NAME:PASSWORD."),
+    ("user name is empty", "Authentication is enabled: use --user NAME:PASSWORD."),
     (
         "authentication failed, invalid user ID or password",
         "Check --user and --password; names and passwords are exact.",
     ),
-    ("permission denied", "This user may not do it; an administrator grants roles with `role grant-permission`."),
+    ("permission denied", "An administrator can grant access with `role grant-permission`."),
     ("can only promote a learner member which is in sync", "It is still catching up: try again in a moment."),
     ("not enough started members", "Start the member that was added last, or remove it, before changing more."),
     (
         "etcdserver: unhealthy cluster",
-        "Every voter must be up and connected first; `conclavectl status` shows who is not.",
+        "Every voter must be up and connected first; `conclavectl status` shows which are not.",
     ),
     ("too many learner members", "Promote or remove the learner that is there, or raise --max-learners."),
     ("Peer URLs already exists", "A member with this URL is listed by `conclavectl member list`."),
@@ -130,7 +138,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     ("received message larger than max", "Raise --max-recv-bytes, or ask for less with --limit."),
     ("trying to send message larger than max", "Raise --max-request-bytes here, and on all members."),
-    ("code = Unimplemented", "This server does not offer it."),
+    ("code = Unimplemented", "This server does not support the request."),
 ];
 
 fn hint_for(text: &str) -> Option<&'static str> {

@@ -13,7 +13,9 @@ mod client;
 mod commands;
 mod contexts;
 mod failure;
+mod input;
 mod print;
+mod supervisor;
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -32,19 +34,24 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), Failure> {
-    let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
-    let mut warn = |text: String| eprintln!("Warning: {text}");
-    match cli::read(std::env::args_os(), &environment, &mut warn)? {
-        Read::Show(text) => print::emit(text.as_bytes()),
-        Read::Run(cli) => {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .map_err(|error| Failure::new(code::ERROR, format!("cannot start: {error}")))?;
-            let done = tokio::task::LocalSet::new().block_on(&runtime, commands::run(*cli));
-            // A thread may sit in a read of the standard input, which nothing ends.
-            runtime.shutdown_background();
-            done
-        }
+    let line: Vec<_> = std::env::args_os().collect();
+    if line.get(1).is_some_and(|first| first == supervisor::watchdog::FLAG) {
+        return block_on(supervisor::watchdog::run(&line[2..]));
     }
+    let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
+    match cli::read(line, &environment, &mut print::warn)? {
+        Read::Show(text) => print::emit(text.as_bytes()),
+        Read::Run(cli) => block_on(commands::run(*cli)),
+    }
+}
+
+fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::new(code::ERROR, format!("cannot start: {error}")))?;
+    let done = tokio::task::LocalSet::new().block_on(&runtime, Box::pin(command));
+    // A thread may be blocked reading the standard input.
+    runtime.shutdown_background();
+    done
 }

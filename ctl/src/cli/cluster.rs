@@ -9,7 +9,7 @@ use super::value;
 /// `endpoint …`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct EndpointArgs {
-    /// Ask every member of the cluster, not only those of --endpoints
+    /// Use every member of the cluster instead of --endpoints
     #[arg(long, global = true)]
     pub(crate) cluster: bool,
     #[command(subcommand)]
@@ -18,11 +18,11 @@ pub(crate) struct EndpointArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum EndpointCommand {
-    /// Whether each endpoint can commit and has no alarm
+    /// Check that each endpoint can commit and has no alarm
     Health,
-    /// Where each endpoint stands
+    /// Show the status of each endpoint
     Status,
-    /// Hash of the key space on each endpoint; equal where members agree
+    /// Show the hash of each endpoint's keys; consistent members have equal hashes
     #[command(name = "hashkv")]
     HashKv {
         /// Up to this revision; 0 for the newest
@@ -34,7 +34,7 @@ pub(crate) enum EndpointCommand {
 /// `member …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Member {
-    /// Register a member, which is then started
+    /// Add a member; start it afterwards
     #[command(after_help = "\
 Examples:
   conclavectl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
@@ -42,10 +42,10 @@ Examples:
     Add {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Where the other members reach it, separated by commas
+        /// Peer URLs of the new member, separated by commas
         #[arg(long, default_value = "")]
         peer_urls: String,
-        /// It gets the log, and does not vote until it is promoted
+        /// Add it as a learner, which does not vote until it is promoted
         #[arg(long)]
         learner: bool,
     },
@@ -54,7 +54,7 @@ Examples:
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
     },
-    /// Change where the other members reach a member
+    /// Change the peer URLs of a member
     Update {
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
@@ -64,11 +64,11 @@ Examples:
     },
     /// Show all members
     List {
-        /// l asks a majority first, s answers from the one member at once
+        /// l for a linearizable read; s for a serializable read, which may be stale
         #[arg(long, default_value = "l")]
         consistency: String,
     },
-    /// Make a voter of a learner
+    /// Promote a learner to a voter
     Promote {
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
@@ -78,9 +78,9 @@ Examples:
 /// `cluster …`: what etcd's API has no call for. Not under `member`, whose subcommands may be shortened as etcdctl's.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Cluster {
-    /// How far each member is, as the leader sees it
+    /// Show the replication progress of each member
     Progress,
-    /// Would the cluster go on if this member were removed now? Ends with 1 if not; nothing is changed
+    /// Check that a member can be removed safely; exits with 1 if not
     #[command(
         after_help = "Example:\n  conclavectl cluster can-remove 2f8a1c9e4b7d6a53 && conclavectl member remove 2f8a1c9e4b7d6a53"
     )]
@@ -88,7 +88,7 @@ pub(crate) enum Cluster {
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
     },
-    /// Would the cluster go on if this member were stopped and started again? Ends with 1 if not; nothing is changed
+    /// Check that a member can be restarted safely; exits with 1 if not
     #[command(
         after_help = "Example:\n  conclavectl cluster can-stop 2f8a1c9e4b7d6a53 && conclavectl --endpoints=m2:2379 cluster drain"
     )]
@@ -96,9 +96,9 @@ pub(crate) enum Cluster {
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
     },
-    /// Let a learner take the place of a voter, in one step
+    /// Replace a voter with a learner in one step
     #[command(after_help = "\
-At no time is the number of voters even or a quorum smaller, so this is how a member is replaced, dead or alive:
+Example, for a failed or a running member (the number of voters never changes):
   conclavectl member add m4 --peer-urls=http://10.0.0.4:2380 --learner    and start it
   conclavectl cluster progress                                            until it is ready
   conclavectl cluster replace 8e9e05c52164694d 2f8a1c9e4b7d6a53           the old id, then the new one")]
@@ -106,13 +106,13 @@ At no time is the number of voters even or a quorum smaller, so this is how a me
         #[arg(value_name = "OLD_ID NEW_ID")]
         args: Vec<String>,
     },
-    /// Which certificates each endpoint shows and trusts, and until when they are valid
+    /// Show the certificates that each endpoint presents and trusts, and their expiry
     #[command(after_help = "\
-After an exchange of files, to see that it counts:
+Example, to confirm that a new certificate is in use:
   openssl x509 -in server.pem -noout -fingerprint -sha256
   conclavectl --endpoints=m1:2379,m2:2379,m3:2379 cluster certificates")]
     Certificates,
-    /// Make the member at the one endpoint ready to be stopped: clients go elsewhere, another member leads
+    /// Move clients and leadership away from the member at --endpoints before stopping it
     #[command(after_help = "Example:\n  conclavectl --endpoints=http://10.0.0.2:2379 cluster drain")]
     Drain {
         /// Serve clients again
@@ -147,7 +147,7 @@ pub(crate) enum Alarm {
 /// `defrag`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Defrag {
-    /// Ask every member of the cluster, not only those of --endpoints
+    /// Use every member of the cluster instead of --endpoints
     #[arg(long)]
     pub(crate) cluster: bool,
 }
@@ -155,86 +155,84 @@ pub(crate) struct Defrag {
 /// `downgrade …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Downgrade {
-    /// Whether the cluster could go to an older version
+    /// Check that the cluster can be downgraded to a version
     Validate {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Begin going to an older version
+    /// Start a downgrade
     Enable {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Stop going there
+    /// Cancel a downgrade
     Cancel,
 }
 
 /// `snapshot …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Store the whole state of one member in a file
+    /// Save a snapshot of one member to a file
     #[command(after_help = "\
 Examples:
   conclavectl snapshot save /backup/monday --endpoints=m1:2379
   conclavectl snapshot verify /backup/monday
 
-The file is etcd's: `snapshot restore` takes it, and so does etcdutl.")]
+The file has etcd's format, so both `snapshot restore` and etcdutl can restore it.")]
     Save {
-        /// Conclave's own format: quicker to save and to restore, and with the answers that are remembered for retries
+        /// Use Conclave's format, which is faster and includes the idempotency records
         #[arg(long)]
         archive: bool,
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
-    /// Show what a file holds, after checking all of it
+    /// Verify a snapshot file and summarise it
     Status {
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
-    /// Check every byte of a file; exit code 0 if all of it is sound
+    /// Verify a snapshot file; exits with 0 if it is intact
     Verify {
         #[arg(value_name = "FILE")]
         args: Vec<PathBuf>,
     },
-    /// Make the data folder of a member of a new cluster from a file
+    /// Create the data directory of a new cluster's member from a snapshot
     Restore(Restore),
 }
 
 /// `snapshot restore`
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-The new cluster has ids of its own: they come from --initial-cluster, --initial-cluster-token, the bytes of FILE and
---bump-revision. So run it on every machine with the same file and the same of these flags, and with another
---initial-cluster-token than before if the same file is restored once more. Then start every member, with the flags it had.
-
-Revisions go up by --bump-revision, and what was before is compacted: whoever watched the old cluster, and may have seen
-revisions that the backup does not have, is told so (\"required revision has been compacted\") and lists again. With
---bump-revision=0 revisions and history stay, and clients that were ahead of the backup go on silently: only for a copy that
-none of them reaches.
-
-Nothing is written before all of FILE was read and found sound. Interrupted, it is done again by the same command.
-
 Examples:
   conclavectl snapshot restore /backup/monday --data-dir=/var/lib/conclave
   conclavectl snapshot restore /backup/monday --data-dir=/var/lib/conclave --name=m1 \\
     --initial-cluster=m1=http://a:2380,m2=http://b:2380,m3=http://c:2380 \\
-    --initial-advertise-peer-urls=http://a:2380 --initial-cluster-token=after-the-fire")]
+    --initial-advertise-peer-urls=http://a:2380 --initial-cluster-token=after-the-fire
+
+The new cluster's IDs derive from FILE, --initial-cluster, --initial-cluster-token and --bump-revision, so these must be
+the same on every machine. Use a new token to restore the same file again. Then start each member with its usual flags.
+
+The revision rises by --bump-revision and the history is compacted, so watchers of the old cluster get a compaction error
+and list again. With --bump-revision=0, clients that were ahead of the snapshot miss changes silently: use it only for a
+copy that they cannot reach.
+
+Nothing is written until all of FILE is verified. If the command is interrupted, run it again.")]
 pub(crate) struct Restore {
     #[arg(value_name = "FILE")]
     pub(crate) args: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) member: NewMember,
-    /// Take a file without a digest at its end; an archive has checksums within, etcd's file has none
+    /// Accept a file without a final digest; only Conclave's format has internal checksums
     #[arg(long)]
     pub(crate) skip_hash_check: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NewMember {
-    /// The folder to make; it must be empty, or not be there [default: NAME.etcd]
+    /// Data directory to create; must be empty or absent [default: NAME.etcd]
     #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
     pub(crate) data_dir: PathBuf,
-    /// Which of the members of --initial-cluster this one is
+    /// Name of this member in --initial-cluster
     #[arg(long, default_value = "default")]
     pub(crate) name: String,
     /// All members of the new cluster: name=URL,name=URL [default: this one alone]
@@ -243,13 +241,13 @@ pub(crate) struct NewMember {
     /// The peer URLs of this member
     #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     pub(crate) initial_advertise_peer_urls: String,
-    /// Goes into the ids of cluster and members
+    /// Token from which the cluster and member IDs are derived
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     pub(crate) initial_cluster_token: String,
-    /// How much later revisions become; 0 keeps revisions and history
+    /// Amount added to the revision; 0 keeps revisions and history
     #[arg(long, value_name = "NUMBER", default_value = "1000000000")]
     pub(crate) bump_revision: u64,
-    /// What --bump-revision implies; named for scripts around etcdutl
+    /// Accepted for compatibility with etcdutl; --bump-revision implies it
     #[arg(long)]
     pub(crate) mark_compacted: bool,
 }
@@ -257,66 +255,66 @@ pub(crate) struct NewMember {
 /// `recover`
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-For when a majority is lost for good: the member in DIR, which must not run, becomes the only member of a new cluster with all
-that it has, including the end of its log that may not have been committed. What only the lost members had is lost. Members
-of the old cluster that come back are refused by their cluster id.
-
-The members that DIR knows are asked first. While enough of them answer to make a majority with this one, there is nothing to
-recover: start it. Otherwise --yes-the-others-are-gone says that they will not come back: if they do, there are two clusters.
-
-Revisions go up by --bump-revision, and history is compacted, as with `snapshot restore`. The old log stays in DIR as
-`log.aside-…`. Interrupted, it is done again by the same command. Copy DIR first if there is room.
-
 Examples:
   conclavectl recover --new-cluster --data-dir=/var/lib/conclave
-  conclavectl recover --new-cluster --data-dir=/var/lib/conclave --yes-the-others-are-gone")]
+  conclavectl recover --new-cluster --data-dir=/var/lib/conclave --yes-the-others-are-gone
+
+Use this when a majority is lost permanently. The stopped member in DIR becomes the only member of a new cluster. It keeps
+all its data, including log entries that may not have been committed. Writes that only the lost members had are lost.
+Members of the old cluster are rejected by their cluster ID.
+
+The other members are contacted first. If enough respond to form a majority, start this member instead. Otherwise confirm
+with --yes-the-others-are-gone; if they do return, there will be two clusters.
+
+The revision rises and the history is compacted, as in `snapshot restore`. The old log stays in DIR as `log.aside-…`.
+Copy DIR first if there is space. If the command is interrupted, run it again.")]
 pub(crate) struct Recover {
-    /// Leave the old cluster behind; there is no other way to recover offline
+    /// Confirm that a new cluster is created (required)
     #[arg(long)]
     pub(crate) new_cluster: bool,
-    /// The data folder of a stopped member
+    /// The data directory of a stopped member
     #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
     pub(crate) data_dir: PathBuf,
-    /// How much later revisions become; 0 keeps revisions and history
+    /// Amount added to the revision; 0 keeps revisions and history
     #[arg(long, value_name = "NUMBER", default_value = "1000000000")]
     pub(crate) bump_revision: u64,
-    /// The members that do not answer never come back
+    /// Confirm that the unreachable members will never return
     #[arg(long)]
     pub(crate) yes_the_others_are_gone: bool,
 }
 
-/// `debug …`: a stopped member's data folder, read only.
+/// `debug …`: a stopped member's data directory, read only.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Debug {
-    /// Who the member is
+    /// Show the identity of the member
     Identity {
-        /// The member's data folder
+        /// The member's data directory
         data_dir: PathBuf,
     },
-    /// Term, vote and commit index, and what the raft log holds
+    /// Show the term, vote, commit index and extent of the Raft log
     HardState {
-        /// The member's data folder
+        /// The member's data directory
         data_dir: PathBuf,
     },
-    /// The entries of the raft log, decoded, one line each
+    /// Print the entries of the Raft log, one per line
     Log {
-        /// The member's data folder
+        /// The member's data directory
         data_dir: PathBuf,
-        /// First entry
+        /// Index of the first entry
         #[arg(long, default_value = "0")]
         from: u64,
-        /// Stop in front of this entry; 0 for the end
+        /// Stop before this index; 0 for the end
         #[arg(long, default_value = "0")]
         to: u64,
     },
-    /// The records of the state, one line each
+    /// Print the records of the store, one per line
     Store {
-        /// The member's data folder
+        /// The member's data directory
         data_dir: PathBuf,
         /// Only this family (cur, log, idx, gone, count, leases, lease_keys, requests, auth, members, meta)
         #[arg(long, default_value = "")]
         family: String,
-        /// At most so many records of a family; 0 for all
+        /// Maximum number of records per family; 0 for no limit
         #[arg(long, default_value = "0")]
         limit: u64,
         /// Show values too, not only their size

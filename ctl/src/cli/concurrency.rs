@@ -1,6 +1,6 @@
 //! Locks and elections.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
 
@@ -13,19 +13,20 @@ Examples:
   conclavectl lock deploy                      hold it until this command is stopped
   conclavectl lock deploy -- ./deploy.sh -v    run a program while it is held
 
-The program finds ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment; its exit code is this command's.
+The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOCK_TOKEN in its environment. Its exit
+code becomes this command's. The lock is released when the program and all its descendants have exited.
 
-When the members have been silent for so long that somebody else could get the lock soon, the program and all that it
-started are asked to stop (SIGTERM) a tenth of --ttl before that, and killed if they still run then; the exit code is 75.
-CONCLAVE_LOCK_TOKEN is higher for each later holder: what the program writes to can refuse lower ones, should this
-command itself have been killed.")]
+If the lock is lost or about to expire, they are stopped and the exit code is 75. If this command is killed, so are they.")]
 pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
     #[arg(value_name = "NAME [PROGRAM ARG...]")]
     pub(crate) args: Vec<OsString>,
-    /// Seconds until others get it, at most, when this command dies
+    /// Maximum seconds until the lock is released if this command dies
     #[arg(long, default_value = "10", value_parser = value::int64)]
     pub(crate) ttl: i64,
+    /// Time from a forwarded signal until the program is killed; 0 waits indefinitely
+    #[arg(long, default_value = "10s", value_parser = value::duration)]
+    pub(crate) kill_after: Duration,
 }
 
 /// `elect`
@@ -33,12 +34,12 @@ pub(crate) struct Lock {
 #[command(after_help = "\
 Examples:
   conclavectl elect scheduler host-7           lead until this command is stopped
-  conclavectl elect scheduler --listen         show who leads, now and whenever that changes")]
+  conclavectl elect scheduler --listen         show the current leader and each change")]
 pub(crate) struct Elect {
-    /// NAME, and what to proclaim as its leader
+    /// NAME, and the value to publish as its leader
     #[arg(value_name = "NAME [PROPOSAL]")]
     pub(crate) args: Vec<OsString>,
-    /// Only watch
+    /// Follow the leader instead of campaigning
     #[arg(long, short = 'l')]
     pub(crate) listen: bool,
 }

@@ -5,9 +5,9 @@ use clap::Subcommand;
 /// `context …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Context {
-    /// Show all of them; the current one has a star
+    /// List contexts; a star marks the current one
     List,
-    /// Show what a context says; the current one, if none is named
+    /// Show a context, by default the current one
     Show {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -17,17 +17,17 @@ pub(crate) enum Context {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
     },
-    /// Make a context, or change it: by the flags of every command
+    /// Create or change a context from the global options
     #[command(after_help = "\
 Examples:
   conclavectl context set prod --endpoints=https://m1:2379,https://m2:2379 --cacert=ca.pem
   conclavectl context set prod --user=alice --password-command='pass show prod'
-  conclavectl context set prod --user= --password-command=      without them again
+  conclavectl context set prod --user= --password-command=      remove these settings
   conclavectl context use prod
-  conclavectl --context=lab status                              another one, once
+  conclavectl --context=lab status                              use another context once
 
-What is kept: --endpoints, --cacert, --cert, --key, --user. A flag counts more than the environment, which counts more
-than the context.
+A context stores --endpoints, --cacert, --cert, --key and --user. Flags and the environment override it. Its credentials
+are sent only to its own endpoints, unless both --context and --endpoints are on the command line.
 The file is $CONCLAVECTL_CONFIG, or conclavectl/config.toml in $XDG_CONFIG_HOME (~/.config).")]
     Set {
         #[arg(value_name = "NAME")]
@@ -39,7 +39,7 @@ The file is $CONCLAVECTL_CONFIG, or conclavectl/config.toml in $XDG_CONFIG_HOME 
         #[arg(long, value_name = "COMMAND")]
         password_command: Option<String>,
     },
-    /// Forget a context
+    /// Delete a context
     Delete {
         #[arg(value_name = "NAME")]
         args: Vec<String>,

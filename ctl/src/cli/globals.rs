@@ -7,6 +7,8 @@ use clap::{ArgAction, Args};
 use super::value;
 use crate::contexts::Secret;
 
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
 /// Over these flags in help texts.
 pub(crate) const GLOBAL: &str = "Global options";
 
@@ -14,15 +16,15 @@ pub(crate) const GLOBAL: &str = "Global options";
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = GLOBAL)]
 pub(crate) struct Globals {
-    /// Members to ask, separated by commas; the first one that answers serves
-    #[arg(long, global = true, hide_short_help = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    /// Member addresses, separated by commas; the first healthy one is used
+    #[arg(long, global = true, hide_short_help = true, value_delimiter = ',', default_value = DEFAULT_ENDPOINT)]
     pub(crate) endpoints: Vec<String>,
 
-    /// Name of a context, which says what these flags do not: see `conclavectl help context`
+    /// Context that supplies endpoints and credentials; see `conclavectl help context`
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) context: String,
 
-    /// How answers look: simple, fields, json, protobuf or table
+    /// Output format: simple, fields, json, protobuf or table
     #[arg(long, short = 'w', global = true, hide_short_help = true, default_value = "simple")]
     pub(crate) write_out: String,
 
@@ -30,35 +32,35 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide_short_help = true)]
     pub(crate) hex: bool,
 
-    /// Time for one attempt to connect
+    /// Timeout of one connection attempt
     #[arg(long, global = true, hide_short_help = true, default_value = "2s", value_parser = value::duration)]
     pub(crate) dial_timeout: Duration,
 
-    /// Time for the whole command, connecting included; long-running ones are not bound
+    /// Timeout of the command, including connecting; does not limit long-running commands
     #[arg(long, global = true, hide_short_help = true, default_value = "5s", value_parser = value::duration)]
     pub(crate) command_timeout: Duration,
 
-    /// After this time of silence a connection in use is probed
+    /// Idle time after which a connection is pinged; values below 10s mean 10s
     #[arg(long, global = true, hide_short_help = true, default_value = "2s", value_parser = value::duration)]
     pub(crate) keepalive_time: Duration,
 
-    /// A probe that is not answered in this time ends the connection
+    /// Close the connection if a ping gets no response within this time
     #[arg(long, global = true, hide_short_help = true, default_value = "6s", value_parser = value::duration)]
     pub(crate) keepalive_timeout: Duration,
 
-    /// Refuse to send larger requests; 0 means 2 MiB
+    /// Maximum size of a request in bytes; 0 means 2 MiB
     #[arg(long, global = true, hide_short_help = true, default_value = "0", value_parser = value::int64)]
     pub(crate) max_request_bytes: i64,
 
-    /// Refuse to take larger answers; 0 means 2 GiB
+    /// Maximum size of a response in bytes; 0 means 2 GiB
     #[arg(long, global = true, hide_short_help = true, default_value = "0", value_parser = value::int64)]
     pub(crate) max_recv_bytes: i64,
 
-    /// USER or USER:PASSWORD; the password is asked for if it is not given
+    /// USER or USER:PASSWORD; prompts for the password if it is missing
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) user: String,
 
-    /// Password of --user, which then names the user alone
+    /// Password of --user, which must then be a name only
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) password: String,
 
@@ -66,15 +68,15 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) auth_jwt_token: String,
 
-    /// Trust servers whose certificate one of these signed (PEM)
+    /// CA certificates that verify the servers (PEM file)
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) cacert: String,
 
-    /// Certificate to show to servers (PEM)
+    /// Client certificate (PEM file)
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) cert: String,
 
-    /// Key of --cert (PEM)
+    /// Private key of --cert (PEM file)
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) key: String,
 
@@ -83,11 +85,11 @@ pub(crate) struct Globals {
           num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
     pub(crate) insecure_transport: bool,
 
-    /// Do not check who the server is: for tests only, anybody in between can read and change everything
+    /// Skip verification of the server's certificate; allows interception, so use it only in tests
     #[arg(long, global = true, hide_short_help = true)]
     pub(crate) insecure_skip_tls_verify: bool,
 
-    /// Take members without TLS from --discovery-srv too
+    /// Accept endpoints without TLS from --discovery-srv
     #[arg(long, global = true, hide_short_help = true, action = ArgAction::Set, default_value = "true", default_missing_value = "true",
           num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
     pub(crate) insecure_discovery: bool,
@@ -96,11 +98,11 @@ pub(crate) struct Globals {
     #[arg(long, short = 'd', global = true, hide_short_help = true, default_value = "")]
     pub(crate) discovery_srv: String,
 
-    /// What stands behind `_etcd-client-` in the names of those records
+    /// Suffix after `_etcd-client-` in the SRV record names of --discovery-srv
     #[arg(long, global = true, hide_short_help = true, default_value = "")]
     pub(crate) discovery_srv_name: String,
 
-    /// Tell on the standard error what is done: settings, connections, attempts
+    /// Log settings, connections and attempts to the standard error
     #[arg(long, global = true, hide_short_help = true)]
     pub(crate) debug: bool,
 
@@ -117,5 +119,8 @@ pub(crate) struct Globals {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SaidBy {
     Line,
+    /// A `CONCLAVECTL_` variable.
     Environment,
+    /// An `ETCDCTL_` variable, which was set without regard to contexts.
+    EtcdEnvironment,
 }

@@ -11,24 +11,24 @@ use super::value;
 #[command(after_help = "\
 Examples:
   conclavectl get greeting                     one key
-  conclavectl get /app/ --prefix --keys-only   what lies under /app/
+  conclavectl get /app/ --prefix --keys-only   the keys under /app/
   conclavectl get a m                          from a up to, not including, m
-  conclavectl get greeting --rev=17            as it was
+  conclavectl get greeting --rev=17            an earlier value
   conclavectl get '' --prefix --count-only -w fields")]
 pub(crate) struct Get {
     /// KEY, and optionally where a range ends (exclusive)
     #[arg(value_name = "KEY [RANGE_END]")]
     pub(crate) args: Vec<OsString>,
-    /// l asks a majority first, s answers from the one member at once
+    /// l for a linearizable read; s for a serializable read, which may be stale
     #[arg(long, default_value = "l")]
     pub(crate) consistency: String,
-    /// ASCEND or DESCEND
+    /// Sort order: ASCEND or DESCEND
     #[arg(long, default_value = "")]
     pub(crate) order: String,
-    /// CREATE, KEY, MODIFY, VALUE or VERSION
+    /// Sort field: CREATE, KEY, MODIFY, VALUE or VERSION
     #[arg(long, default_value = "")]
     pub(crate) sort_by: String,
-    /// At most so many keys; 0 for all
+    /// Maximum number of keys; 0 for no limit
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) limit: i64,
     /// All keys that begin with KEY
@@ -37,16 +37,16 @@ pub(crate) struct Get {
     /// All keys from KEY on
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// As of this revision; 0 for now
+    /// Read at this revision; 0 for the latest
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) rev: i64,
-    /// Leave values out
+    /// Print keys only
     #[arg(long)]
     pub(crate) keys_only: bool,
     /// Only count (with --write-out=fields)
     #[arg(long)]
     pub(crate) count_only: bool,
-    /// Leave keys out (with --write-out=simple)
+    /// Print values only (with --write-out=simple)
     #[arg(long)]
     pub(crate) print_value_only: bool,
     /// Only keys created at or after this revision
@@ -61,7 +61,7 @@ pub(crate) struct Get {
     /// Only keys changed last at or before this revision
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) max_mod_rev: i64,
-    /// Let the server send a large answer in parts
+    /// Receive a large response in chunks
     #[arg(long)]
     pub(crate) stream: bool,
 }
@@ -73,22 +73,22 @@ Examples:
   conclavectl put greeting hello
   conclavectl put greeting -- -5               a value that looks like a flag
   conclavectl put config < config.yaml         the value from the standard input
-  conclavectl put greeting hallo --prev-kv     show what it replaced
+  conclavectl put greeting hallo --prev-kv     print the previous value
   conclavectl put lock me --lease=694d7c1      gone when the lease ends")]
 pub(crate) struct Put {
     /// KEY and VALUE; without VALUE it is read from the standard input
     #[arg(value_name = "KEY [VALUE]")]
     pub(crate) args: Vec<OsString>,
-    /// Lease to hang the key on, in hexadecimal
+    /// ID of the lease to attach the key to, in hexadecimal
     #[arg(long, default_value = "0")]
     pub(crate) lease: String,
-    /// Show what was there before
+    /// Print the previous value
     #[arg(long)]
     pub(crate) prev_kv: bool,
-    /// Keep the value that is there
+    /// Keep the current value
     #[arg(long)]
     pub(crate) ignore_value: bool,
-    /// Keep the lease that is there
+    /// Keep the current lease
     #[arg(long)]
     pub(crate) ignore_lease: bool,
 }
@@ -98,7 +98,7 @@ pub(crate) struct Put {
 #[command(after_help = "\
 Examples:
   conclavectl del greeting
-  conclavectl del /app/ --prefix --prev-kv     and show what was deleted
+  conclavectl del /app/ --prefix --prev-kv     and print the deleted keys
   conclavectl del a m --range                  from a up to, not including, m, without the pause")]
 pub(crate) struct Del {
     /// KEY, and optionally where a range ends (exclusive)
@@ -107,13 +107,13 @@ pub(crate) struct Del {
     /// All keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// Show what was deleted
+    /// Print the deleted keys and values
     #[arg(long)]
     pub(crate) prev_kv: bool,
     /// All keys from KEY on
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// A range is meant: do not pause before deleting it
+    /// Delete a range without the warning pause
     #[arg(long)]
     pub(crate) range: bool,
 }
@@ -135,7 +135,7 @@ pub(crate) struct Txn {
     /// There are none: everything is read from the standard input
     #[arg(hide = true)]
     pub(crate) args: Vec<OsString>,
-    /// Say which list is being read
+    /// Prompt for each list
     #[arg(long, short = 'i')]
     pub(crate) interactive: bool,
 }
@@ -165,25 +165,25 @@ Examples:
   conclavectl watch /jobs/ --prefix -- sh -c 'echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY'
   conclavectl watch -i                         lines `watch KEY [flags]` and `progress` on the standard input
 
-A command behind -- is run for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
+A command after -- is run for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
 ETCD_WATCH_VALUE in its environment. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END stand in for the arguments.")]
 pub(crate) struct Watch {
     /// KEY, and optionally where a range ends (exclusive)
     #[arg(value_name = "KEY [RANGE_END]")]
     pub(crate) args: Vec<OsString>,
-    /// Read what to watch from the standard input
+    /// Read watch requests from the standard input
     #[arg(long, short = 'i')]
     pub(crate) interactive: bool,
     /// All keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// From this revision on; 0 for what comes next
+    /// Start at this revision; 0 for new events only
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) rev: i64,
-    /// Show what each event replaced
+    /// Print the previous value with each event
     #[arg(long)]
     pub(crate) prev_kv: bool,
-    /// Have the server say from time to time how far it is
+    /// Request periodic progress notifications
     #[arg(long)]
     pub(crate) progress_notify: bool,
     /// Command to run for each event
@@ -203,12 +203,12 @@ pub(crate) struct WatchLine {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl compaction 1700                  forget what only reads below revision 1700 need
-  conclavectl compaction 1700 --physical       and wait until the space is given back")]
+  conclavectl compaction 1700                  discard the history before revision 1700
+  conclavectl compaction 1700 --physical       and wait until the space is reclaimed")]
 pub(crate) struct Compaction {
     #[arg(value_name = "REVISION")]
     pub(crate) args: Vec<String>,
-    /// Answer only when the space has been given back
+    /// Wait until the disk space has been reclaimed
     #[arg(long)]
     pub(crate) physical: bool,
 }
@@ -216,13 +216,13 @@ pub(crate) struct Compaction {
 /// `lease …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Lease {
-    /// Make a lease
+    /// Grant a lease with a TTL in seconds
     #[command(after_help = "Example:\n  conclavectl lease grant 60")]
     Grant {
         #[arg(value_name = "TTL")]
         args: Vec<String>,
     },
-    /// End a lease, and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
         #[arg(value_name = "LEASE_ID")]
         args: Vec<String>,

@@ -10,26 +10,26 @@ use super::value;
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl tree                             all keys, as folders and files
-  conclavectl tree /app/ --depth=1 --sizes     what is right below /app/, and how large
+  conclavectl tree                             all keys, as a directory tree
+  conclavectl tree /app/ --depth=1 --sizes     one level below /app/, with sizes
   conclavectl tree users: --separator=:")]
 pub(crate) struct Tree {
-    /// Only keys that begin so
+    /// Only keys with this prefix
     #[arg(value_name = "PREFIX")]
     pub(crate) args: Vec<OsString>,
-    /// What separates the parts of a key
+    /// Separator between the parts of a key
     #[arg(long, default_value = "/")]
     pub(crate) separator: OsString,
-    /// So many levels below PREFIX; deeper ones are counted. 0 for 64, which is the most
+    /// Levels to show below PREFIX; deeper keys are only counted. 0 means the maximum, 64
     #[arg(long, default_value = "0")]
     pub(crate) depth: usize,
-    /// At most so many lines; what has none is counted
+    /// Maximum number of lines; further keys are only counted
     #[arg(long, default_value = "1000")]
     pub(crate) limit: usize,
     /// Read values too, and show how large they are
     #[arg(long)]
     pub(crate) sizes: bool,
-    /// As of this revision; 0 for now
+    /// Read at this revision; 0 for the latest
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) rev: i64,
 }
@@ -38,13 +38,13 @@ pub(crate) struct Tree {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl history greeting                 newest first, as far back as the server knows
+  conclavectl history greeting                 newest first, back to the last compaction
   conclavectl history greeting --limit=5 -w json
-  conclavectl get greeting --rev=17            one of them, whole")]
+  conclavectl get greeting --rev=17            one version in full")]
 pub(crate) struct History {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,
-    /// At most so many
+    /// Maximum number of revisions
     #[arg(long, default_value = "100")]
     pub(crate) limit: usize,
 }
@@ -53,17 +53,17 @@ pub(crate) struct History {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl diff 17                          what changed since revision 17
+  conclavectl diff 17                          changes since revision 17
   conclavectl diff 17 20 --prefix=/app/
   conclavectl diff 17 --keys-only              + added, - removed, ~ changed")]
 pub(crate) struct Diff {
     /// The older revision, and the newer one if it is not now
     #[arg(value_name = "REVISION [REVISION]")]
     pub(crate) args: Vec<String>,
-    /// Only keys that begin so
+    /// Only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: OsString,
-    /// Name the keys and leave their values out
+    /// Print keys only
     #[arg(long)]
     pub(crate) keys_only: bool,
 }
@@ -74,10 +74,10 @@ pub(crate) struct Diff {
 Examples:
   conclavectl edit /app/web.yaml
   EDITOR='code --wait' conclavectl edit greeting
-  conclavectl edit blob --hex                  a value that is no text
+  conclavectl edit blob --hex                  a binary value
 
-Nothing is written if somebody else changed the key meanwhile; what you wrote is then in a file. The key keeps its
-lease. A key that is not there is made. A value without a newline at its end gets none.")]
+If another client changes the key meanwhile, nothing is written and your text is kept in a file. The key keeps its lease,
+and is created if it is missing. A final newline, CRLF endings and a byte order mark are kept only if the value had them.")]
 pub(crate) struct Edit {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,

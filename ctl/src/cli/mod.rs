@@ -33,6 +33,7 @@ pub(crate) mod recipes;
 mod service;
 mod users;
 
+mod help;
 mod parse;
 
 use clap::{Parser, Subcommand};
@@ -44,7 +45,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use concurrency::{Elect, Lock};
 pub(crate) use context::Context;
-pub(crate) use globals::{GLOBAL, Globals, SaidBy};
+pub(crate) use globals::{DEFAULT_ENDPOINT, GLOBAL, Globals, SaidBy};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
 pub(crate) use look::{Diff, Edit, History, Tree};
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
@@ -68,9 +69,7 @@ Examples:
   conclavectl get greeting
   conclavectl status                           the whole cluster on one screen
   conclavectl --endpoints=m1:2379,m2:2379,m3:2379 endpoint status -w table
-  conclavectl help member add
-
-`conclavectl options` shows what every command takes.")]
+  conclavectl help member add")]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) globals: Globals,
@@ -88,94 +87,94 @@ pub(crate) enum Command {
     Del(Del),
     /// Show keys as a tree
     Tree(Tree),
-    /// Show what a key was, revision by revision
+    /// Show the past values of a key
     History(History),
-    /// Show what changed between two revisions
+    /// Show the changes between two revisions
     Diff(Diff),
     /// Change a value in an editor
     Edit(Edit),
-    /// Run several requests as one, on conditions
+    /// Run a conditional transaction
     #[command(alias = "t")]
     Txn(Txn),
     /// Follow the changes of a key or a range of keys
     Watch(Watch),
-    /// Keep a copy of keys in another cluster, across any break
+    /// Mirror keys to another cluster, resuming after interruptions
     Mirror(Mirror),
-    /// Copy keys to another cluster, and each change of them, as etcdctl does
+    /// Mirror keys to another cluster, as etcdctl does
     MakeMirror(MakeMirror),
-    /// Forget history
+    /// Discard the history before a revision
     Compaction(Compaction),
-    /// Leases: keys that end when nobody renews them
+    /// Manage leases, whose keys expire unless they are renewed
     #[command(subcommand)]
     Lease(Lease),
     /// Hold a lock, or run a program while it is held
     Lock(Lock),
-    /// Lead, or show who leads
+    /// Campaign in an election, or follow its leader
     Elect(Elect),
-    /// Services: who offers one, and where
+    /// Register and find service instances
     #[command(subcommand)]
     Service(Service),
     #[command(flatten)]
     Recipe(recipes::Recipe),
-    /// What may lie below a prefix: keys, bytes, writes a second
+    /// Limit the keys, bytes and write rate under a prefix
     #[command(subcommand)]
     Quota(Quota),
-    /// The cluster on one screen: members, leader, lag, sizes, alarms, what is wrong and what to do
+    /// Summarise the cluster: members, leader, lag, sizes, alarms and problems
     Status,
-    /// What is wrong with the cluster, what follows from it, and what mends it
+    /// Diagnose the cluster and suggest fixes
     Doctor(Doctor),
-    /// What members do, live: requests, times, sizes, watchers
+    /// Show live request rates, latencies, sizes and watchers
     Top(Top),
-    /// Whether the cluster is fast enough, and what its keys take
+    /// Check the cluster's performance and memory use
     #[command(subcommand)]
     Check(Check),
-    /// What the cluster does: load it, and see how long requests take
+    /// Generate load and measure latency
     Bench(Bench),
-    /// Health, status and hash of members
+    /// Show the health, status or hash of members
     Endpoint(EndpointArgs),
-    /// The members of the cluster
+    /// Manage the members of the cluster
     #[command(subcommand)]
     Member(Member),
-    /// What operators ask before and do when they stop or replace a member
+    /// Stop, drain and replace members safely
     #[command(subcommand)]
     Cluster(Cluster),
-    /// Have another member lead
+    /// Transfer leadership to another member
     MoveLeader(MoveLeader),
-    /// Alarms
+    /// List or clear alarms
     #[command(subcommand)]
     Alarm(Alarm),
-    /// Whether users are asked who they are
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(Auth),
-    /// Users, their passwords and roles
+    /// Manage users, their passwords and their roles
     #[command(subcommand)]
     User(User),
-    /// Roles, and what they permit
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(Role),
-    /// Have members give unused space back
+    /// Reclaim unused disk space
     Defrag(Defrag),
-    /// Go to an older version of the cluster
+    /// Downgrade the cluster version
     #[command(subcommand)]
     Downgrade(Downgrade),
-    /// One backup as a file
+    /// Save, inspect or restore a snapshot file
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Move in from etcd
+    /// Import data from etcd
     #[command(subcommand)]
     Import(Import),
-    /// Move out to etcd
+    /// Export data to etcd
     #[command(subcommand)]
     Export(Export),
-    /// Make the last member of a lost cluster the first of a new one
+    /// Start a new cluster from the last surviving member
     Recover(Recover),
-    /// Backups in a folder or a cloud: on demand, on a schedule, with retention
+    /// Manage backups in a directory or an object store
     #[command(subcommand)]
     Backup(Backup),
-    /// Look into a stopped member's data folder
+    /// Inspect the data directory of a stopped member
     #[command(subcommand)]
     Debug(Debug),
-    /// Names for clusters, with how to reach them and as whom
+    /// Save endpoints and credentials under a name
     #[command(subcommand)]
     Context(Context),
     /// Print the version
@@ -190,13 +189,13 @@ Examples:
         #[arg(value_name = "SHELL")]
         args: Vec<String>,
     },
-    /// Write manual pages, one for each command; without a folder, print the first
+    /// Write a manual page for each command to DIR, or print the main page
     #[command(after_help = "\
 Examples:
   conclavectl man ~/.local/share/man/man1 && man conclavectl-lock
   conclavectl man | man -l -")]
     Man {
-        #[arg(value_name = "FOLDER")]
+        #[arg(value_name = "DIR")]
         args: Vec<String>,
     },
     /// Show the options that every command takes

@@ -13,7 +13,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, globals::SaidBy, value};
+use super::{Cli, globals::SaidBy, help, value};
 use crate::failure::{Failure, code};
 
 /// Prefixes of environment variables; the first one that is set counts.
@@ -34,7 +34,7 @@ pub(crate) fn read(
     environment: &[(OsString, OsString)],
     warn: &mut dyn FnMut(String),
 ) -> Result<Read, Failure> {
-    let command = with_environment(tree(), environment);
+    let command = with_environment(help::concise(tree()), environment);
     let mut matches = match command.clone().try_get_matches_from(line) {
         Ok(matches) => matches,
         Err(error) => return explain(&error),
@@ -51,7 +51,7 @@ pub(crate) fn read(
 
 /// All commands, with flags that behave like Go's.
 pub(crate) fn tree() -> Command {
-    shape(Cli::command())
+    help::with_examples(shape(Cli::command()))
 }
 
 /// Reads a line of an interactive command, which has no global flags.
@@ -141,7 +141,10 @@ fn check_environment(
                 ),
             ));
         }
-        let by = lookup(environment, name).map(|_| SaidBy::Environment).or(given.then_some(SaidBy::Line));
+        let source = |variable: &str| {
+            if variable.starts_with("ETCDCTL_") { SaidBy::EtcdEnvironment } else { SaidBy::Environment }
+        };
+        let by = lookup(environment, name).map(|(variable, _)| source(&variable)).or(given.then_some(SaidBy::Line));
         said.extend(by.map(|by| (argument.get_long().unwrap_or_default().to_owned(), by)));
     }
     for (variable, _) in environment {

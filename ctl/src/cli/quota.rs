@@ -7,15 +7,15 @@ use clap::{Args, Subcommand};
 /// `quota`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Quota {
-    /// Bound what may lie below a prefix; what is there already is counted first
+    /// Set the quota of a prefix; existing keys count towards it
     #[command(after_help = "\
 Examples:
   conclavectl quota set /team-a/ --keys=10000 --bytes=64MiB
-  conclavectl quota set /team-a/ --writes=100      a second, at each member; nothing else is bounded then")]
+  conclavectl quota set /team-a/ --writes=100      per second and member; removes the other limits")]
     Set(QuotaLimits),
-    /// Show all quotas, and what is used of them
+    /// List quotas and their usage
     List,
-    /// Let anything lie below a prefix again
+    /// Remove the quota of a prefix
     Remove {
         #[arg(value_name = "PREFIX")]
         prefix: OsString,
@@ -26,13 +26,13 @@ Examples:
 pub(crate) struct QuotaLimits {
     #[arg(value_name = "PREFIX")]
     pub(crate) prefix: OsString,
-    /// Most keys; 0 for any
+    /// Maximum number of keys; 0 for no limit
     #[arg(long, default_value = "0")]
     pub(crate) keys: u64,
-    /// Most bytes of keys and values together, as 1000, 64KiB or 1GiB; 0 for any
+    /// Maximum size of keys and values, such as 1000, 64KiB or 1GiB; 0 for no limit
     #[arg(long, default_value = "0", value_parser = bytes)]
     pub(crate) bytes: u64,
-    /// Most writes a second that each member lets in; 0 for any
+    /// Maximum writes per second at each member; 0 for no limit
     #[arg(long, default_value = "0")]
     pub(crate) writes: u32,
 }
@@ -41,9 +41,8 @@ fn bytes(text: &str) -> Result<u64, String> {
     let units = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
     let unit = units.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)));
     let (number, shift) = unit.unwrap_or((text, 0));
-    let number: u64 =
-        number.parse().map_err(|_| "it must be a number, with KiB, MiB, GiB or TiB behind it or nothing")?;
-    number.checked_mul(1 << shift).ok_or_else(|| "no disk is so large".to_owned())
+    let number: u64 = number.parse().map_err(|_| "it must be a number, optionally followed by KiB, MiB, GiB or TiB")?;
+    number.checked_mul(1 << shift).ok_or_else(|| "the size is too large".to_owned())
 }
 
 #[cfg(test)]

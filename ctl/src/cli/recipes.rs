@@ -9,7 +9,7 @@ use super::value;
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Recipe {
-    /// Jobs that are done at least once, by one worker at a time
+    /// Manage job queues; each job runs at least once, on one worker at a time
     #[command(
         subcommand,
         after_help = "\
@@ -20,7 +20,7 @@ Examples:
   conclavectl queue dead pictures"
     )]
     Queue(Queue),
-    /// Records in order, for groups of consumers
+    /// Manage topics: ordered records for consumer groups
     #[command(
         subcommand,
         after_help = "\
@@ -31,7 +31,7 @@ Examples:
   conclavectl topic status orders billing"
     )]
     Topic(Topic),
-    /// Which node has which keys, and what moves when nodes change
+    /// Assign keys to nodes and plan moves between them
     #[command(
         subcommand,
         after_help = "\
@@ -41,42 +41,42 @@ Examples:
   conclavectl ring owner users anna"
     )]
     Ring(Ring),
-    /// Show who has the shards of an assigner
+    /// Show the owner of each shard of an assigner
     Shards { name: String },
-    /// Show the unfinished transactions of a two-phase coordinator, and on whom they wait
+    /// Show unfinished two-phase transactions and the participants that they wait for
     Transactions { name: String },
-    /// Show unfinished sagas, and what keeps them
+    /// Show unfinished sagas and their last errors
     Sagas { name: String },
-    /// Run a program on a schedule, on one of all machines where this runs
+    /// Run a program on a schedule, on one of the machines that run this command
     #[command(after_help = "\
 Examples:
   conclavectl cron reports '0 3 * * *' -- ./report.sh
 
-The program finds CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN. No time is run twice.")]
+The program gets CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN. No scheduled time runs twice.")]
     Cron {
         name: String,
-        /// Minute, hour, day, month and weekday in UTC; a sixth field in front is the second
+        /// Minute, hour, day, month and weekday in UTC, optionally preceded by the second
         schedule: Schedule,
         #[command(flatten)]
         program: Program,
     },
-    /// Wait for a permit of a rate that all machines share
+    /// Wait for a permit from a shared rate limiter
     #[command(after_help = "Examples:\n  conclavectl throttle reboots 1 10m && reboot")]
     Throttle {
         name: String,
-        /// So many …
+        /// Number of permits per TIME
         permits: u32,
-        /// … in this time
+        /// Length of the period, such as 10m
         #[arg(value_name = "TIME", value_parser = millis)]
         per_ms: u32,
-        /// How many may be had at once after a rest
+        /// Number of permits that can accumulate while idle
         #[arg(long, default_value_t = 1)]
         burst: u32,
-        /// Fail if there is none now
+        /// Fail instead of waiting
         #[arg(long)]
         now: bool,
     },
-    /// Features that are on for some users, then for more
+    /// Manage feature flags with gradual rollout
     #[command(
         subcommand,
         after_help = "\
@@ -90,10 +90,13 @@ Examples:
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Program {
-    /// Seconds after which others go on if this machine is not heard of; the program is stopped before
+    /// Seconds until another machine takes over if this one is unreachable; the program is stopped first
     #[arg(long, default_value_t = 10)]
     pub(crate) ttl: i64,
-    /// End after so many runs
+    /// Time from a forwarded signal until the program is killed; 0 waits indefinitely
+    #[arg(long, default_value = "10s", value_parser = value::duration)]
+    pub(crate) kill_after: Duration,
+    /// Exit after this many runs
     #[arg(long)]
     pub(crate) count: Option<u64>,
     #[arg(value_name = "PROGRAM", last = true, required = true)]
@@ -102,73 +105,75 @@ pub(crate) struct Program {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Queue {
-    /// Make a queue, or give it these limits
+    /// Create a queue or change its limits
     Create {
         name: String,
-        /// Waiting, claimed and dead ones together
+        /// Maximum number of jobs, including claimed and dead ones
         #[arg(long, default_value_t = QueueOptions::default().max_jobs)]
         max_jobs: u32,
-        /// Before a job is a dead letter
+        /// Attempts before a job becomes a dead letter
         #[arg(long, default_value_t = QueueOptions::default().max_attempts)]
         max_attempts: u32,
         /// How long a claim lasts unless it is extended
         #[arg(long, default_value = "30s", value_parser = millis)]
         visibility: u32,
-        /// How long the key of `put --once` is known
+        /// How long the key of `put --once` is remembered
         #[arg(long, default_value = "1h", value_parser = millis)]
         remember: u32,
     },
-    /// Put a job, or each line of the standard input as one; show their ids
+    /// Add a job, or one per line of the standard input, and print the IDs
     Put {
         name: String,
         body: Option<OsString>,
-        /// Higher ones go first, up to 255
+        /// Priority from 0 to 255; higher runs first
         #[arg(long, default_value_t = 0)]
         priority: u8,
-        /// It is not run before
+        /// Time before the job may run
         #[arg(long, default_value = "0s", value_parser = value::duration)]
         delay: Duration,
-        /// Unless a job of this key was put lately
+        /// Skip the job if one with this key was added recently
         #[arg(long, value_name = "KEY", requires = "body")]
         once: Option<String>,
     },
     /// Run a program for each job, with its body as input; it is done if the program succeeds
-    #[command(
-        after_help = "The program finds CONCLAVE_JOB_ID, CONCLAVE_JOB_ATTEMPT and CONCLAVE_JOB_TOKEN. Its claim is extended while it runs."
-    )]
+    #[command(after_help = "\
+Examples:
+  conclavectl queue work pictures -- xargs optipng
+
+The program gets CONCLAVE_JOB_ID, CONCLAVE_JOB_ATTEMPT and CONCLAVE_JOB_TOKEN. Its claim is extended while it runs.")]
     Work {
         name: String,
-        /// When a job that failed is run again
+        /// Delay before a failed job runs again
         #[arg(long, default_value = "5s", value_parser = value::duration)]
         retry_in: Duration,
         #[command(flatten)]
         program: Program,
     },
-    /// Count its jobs
+    /// Count the jobs of a queue by state
     Status { name: String },
     /// Show the jobs whose attempts are used up
     Dead { name: String },
-    /// Give a dead letter all attempts anew
+    /// Queue a dead letter again and reset its attempts
     Revive { name: String, id: String },
-    /// Remove a dead letter for good
+    /// Delete a dead letter
     Discard { name: String, id: String },
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Topic {
-    /// Make a topic, or give it these limits
+    /// Create a topic or change its limits
     Create {
         name: String,
-        /// As many consumers can share the work; it cannot be changed
+        /// Number of partitions, which limits the consumers of a group; cannot be changed
         #[arg(long, default_value_t = TopicOptions::default().partitions)]
         partitions: u32,
-        /// In each partition
+        /// Retention limit per partition
         #[arg(long, default_value_t = TopicOptions::default().keep_records)]
         keep_records: u64,
-        /// In each partition
+        /// Retention limit per partition
         #[arg(long, default_value_t = TopicOptions::default().keep_bytes)]
         keep_bytes: u64,
-        /// Older records are dropped
+        /// Maximum age of a record
         #[arg(long, default_value = "168h", value_parser = value::duration)]
         keep_for: Duration,
     },
@@ -179,45 +184,45 @@ pub(crate) enum Topic {
         record_key: OsString,
         value: Option<OsString>,
     },
-    /// Show records as one of a group, and commit what was shown
+    /// Print records as a member of a consumer group, and commit them
     Consume {
         name: String,
         group: String,
-        /// End after so many
+        /// Exit after this many records
         #[arg(long)]
-        count: Option<usize>,
+        count: Option<u64>,
     },
-    /// Show each partition, and where a group stands in it
+    /// Show the offsets of each partition, and the lag of a group
     Status { name: String, group: Option<String> },
-    /// Have a group go on at an offset
+    /// Set the offset of a group in a partition
     Seek { name: String, group: String, partition: u32, offset: u64 },
-    /// Drop what is too old, where nobody appends
+    /// Delete expired records from partitions that get no appends
     Trim { name: String },
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Ring {
-    /// Make a ring
+    /// Create a ring
     Create {
         name: String,
-        /// Ten or more for each node that there may ever be; it cannot be changed
+        /// Number of slots; allow ten or more per future node, because it cannot be changed
         #[arg(long, default_value_t = 256)]
         slots: u32,
     },
-    /// Say which nodes there are to be, and show what has to move
+    /// Set the nodes of a ring and show the slots that must move
     Plan {
         name: String,
         #[arg(value_name = "NODE[=WEIGHT]", required = true, value_parser = node)]
         nodes: Vec<(String, u32)>,
-        /// Only show it
+        /// Show the moves without saving the plan
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show what still has to move
+    /// Show the slots that have not moved yet
     Moves { name: String },
-    /// Say that the data of a slot is at the node to which it is to go
+    /// Record that a slot's data has reached its new node
     Moved { name: String, slot: u32, node: String },
-    /// Show who has a key
+    /// Show the node that owns a key
     Owner {
         name: String,
         #[arg(value_name = "KEY")]
@@ -227,26 +232,26 @@ pub(crate) enum Ring {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Flag {
-    /// Turn a feature on for so many of 100
+    /// Enable a feature for a percentage of subjects
     Set {
         name: String,
         flag: String,
         percent: f64,
-        /// Go there evenly from the present share
+        /// Ramp from the current percentage over this time
         #[arg(long, value_parser = millis)]
         over: Option<u32>,
-        /// Who has it in any case, in the place of those before
+        /// Subjects that always get the feature; replaces the previous list
         #[arg(long, value_delimiter = ',')]
         always: Option<Vec<String>>,
-        /// Who has it in no case, in the place of those before
+        /// Subjects that never get the feature; replaces the previous list
         #[arg(long, value_delimiter = ',')]
         never: Option<Vec<String>>,
     },
-    /// It is off for everybody then
+    /// Remove a flag, which disables the feature
     Remove { name: String, flag: String },
-    /// Show all of a service
+    /// List the flags of a service
     List { name: String },
-    /// Show whether somebody has it
+    /// Show whether a feature is enabled for a subject
     Test { name: String, flag: String, subject: String },
 }
 

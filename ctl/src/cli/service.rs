@@ -10,22 +10,24 @@ use super::value;
 /// `service`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Be an instance until this command is stopped
+    /// Register an instance until this command is stopped, or permanently with --check
     #[command(after_help = "\
 Examples:
   conclavectl service register payments 10.0.0.7:8080
   conclavectl service register payments 10.0.0.7:8080 --weight=3 --zone=a --label=version=2
   conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health
 
-With --check the command comes back when the instance was found well, and the cluster asks it from then on. Members ask only who
-is among their --health-checks-targets.")]
+With --check, the command exits after the first passing check and the cluster keeps probing until `service deregister`.
+The address must be within the members' --health-checks-targets.")]
     Register(ServiceInstance),
+    /// Remove an instance that was registered with --check
+    Deregister { service: String, address: String },
     /// Show the instances of a service
     List {
         #[arg(value_name = "SERVICE")]
         service: String,
     },
-    /// Show the instances of a service, and each change of them
+    /// Show the instances of a service and follow changes
     Watch {
         #[arg(value_name = "SERVICE")]
         service: String,
@@ -34,26 +36,33 @@ is among their --health-checks-targets.")]
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ServiceInstance {
-    #[arg(value_name = "SERVICE")]
+    #[arg(value_name = "SERVICE", value_parser = name)]
     pub(crate) service: String,
-    /// Where it is called, as HOST:PORT
-    #[arg(value_name = "ADDRESS")]
+    /// Address of the instance, as HOST:PORT
+    #[arg(value_name = "ADDRESS", value_parser = name)]
     pub(crate) address: String,
-    /// How much it takes, compared to the others; 0 for no new calls
+    /// Relative share of calls; 0 for no new calls
     #[arg(long, default_value = "1")]
     pub(crate) weight: u32,
-    /// Where it runs: callers prefer their own
-    #[arg(long, default_value = "")]
+    /// Zone of the instance; callers prefer their own zone
+    #[arg(long, default_value = "", value_parser = name)]
     pub(crate) zone: String,
-    /// What else others should know, as NAME=VALUE; may be given several times
+    /// Label as NAME=VALUE; may be repeated
     #[arg(long = "label", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
-    /// Have the cluster ask it: http://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
+    /// Health check that the cluster runs: http://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
     #[arg(long, value_parser = check)]
     pub(crate) check: Option<Check>,
-    /// How long it may be unwell before it is taken out
+    /// Withdraw the instance when checks have failed for this long
     #[arg(long, default_value = "10s", value_parser = value::duration, requires = "check")]
     pub(crate) patience: Duration,
+    /// Remove the registration when checks have failed for this long [default: never]
+    #[arg(long, value_parser = value::duration, requires = "check")]
+    pub(crate) remove_after: Option<Duration>,
+}
+
+fn name(text: &str) -> Result<String, &'static str> {
+    if text.contains(char::is_control) { Err("it must not contain control characters") } else { Ok(text.to_owned()) }
 }
 
 fn check(text: &str) -> Result<Check, String> {

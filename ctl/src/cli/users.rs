@@ -9,7 +9,7 @@ use super::value;
 /// `auth …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Auth {
-    /// Ask everybody who they are. There must be a user `root` first
+    /// Enable authentication; the user `root` must exist
     #[command(after_help = "\
 Example:
   conclavectl user add root
@@ -19,12 +19,12 @@ Example:
         #[arg(hide = true)]
         args: Vec<String>,
     },
-    /// Let everybody do everything
+    /// Disable authentication
     Disable {
         #[arg(hide = true)]
         args: Vec<String>,
     },
-    /// Whether users are asked for, and how often they changed
+    /// Show whether authentication is enabled, and its revision
     Status {
         #[arg(hide = true)]
         args: Vec<String>,
@@ -34,24 +34,24 @@ Example:
 /// `user …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum User {
-    /// Make a user; the password is asked for
+    /// Create a user, prompting for the password
     #[command(after_help = "\
 Examples:
   conclavectl user add alice
   conclavectl user add alice --interactive=false < password
-  conclavectl user add alice --no-password                 comes with a certificate")]
+  conclavectl user add alice --no-password                 for a client certificate")]
     Add {
-        /// Or NAME:PASSWORD
+        /// NAME or NAME:PASSWORD
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Ask at the terminal; false reads the standard input
+        /// Prompt for the password; false reads it from the standard input
         #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value = "true", default_missing_value = "true",
               num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
         interactive: bool,
-        /// The password, for all to see who list processes
+        /// Password of the new user; visible in the process list
         #[arg(long, default_value = "")]
         new_user_password: String,
-        /// The user has none, and comes with a certificate
+        /// Create a user that authenticates by client certificate only
         #[arg(long)]
         no_password: bool,
     },
@@ -64,7 +64,7 @@ Examples:
     Get {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// And what each permits
+        /// Include the permissions of each role
         #[arg(long)]
         detail: bool,
     },
@@ -73,21 +73,21 @@ Examples:
         #[arg(hide = true)]
         args: Vec<String>,
     },
-    /// Give a user another password
+    /// Change the password of a user
     Passwd {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
-        /// Ask at the terminal; false reads the standard input
+        /// Prompt for the password; false reads it from the standard input
         #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value = "true", default_missing_value = "true",
               num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
         interactive: bool,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     GrantRole {
         #[arg(value_name = "NAME ROLE")]
         args: Vec<String>,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole {
         #[arg(value_name = "NAME ROLE")]
         args: Vec<String>,
@@ -97,7 +97,7 @@ Examples:
 /// `role …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Role {
-    /// Make a role, which permits nothing yet
+    /// Create a role without permissions
     Add {
         #[arg(value_name = "ROLE")]
         args: Vec<String>,
@@ -107,7 +107,7 @@ pub(crate) enum Role {
         #[arg(value_name = "ROLE")]
         args: Vec<String>,
     },
-    /// Show what a role permits
+    /// Show the permissions of a role
     Get {
         #[arg(value_name = "ROLE")]
         args: Vec<String>,
@@ -117,7 +117,7 @@ pub(crate) enum Role {
         #[arg(hide = true)]
         args: Vec<String>,
     },
-    /// Permit reading, writing or both: of a key, or up to an end
+    /// Grant read or write access to a key or a range
     #[command(after_help = "\
 Examples:
   conclavectl role grant-permission front read config/ --prefix
@@ -129,7 +129,7 @@ Examples:
         #[command(flatten)]
         span: Span,
     },
-    /// Take back what was permitted; the range is the one that was given
+    /// Revoke a permission; the range must match the one that was granted
     RevokePermission {
         #[arg(value_name = "ROLE KEY [END]")]
         args: Vec<OsString>,

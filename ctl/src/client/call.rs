@@ -2,6 +2,7 @@
 
 use std::{
     error::Error as _,
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -10,7 +11,10 @@ use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use super::{Client, Credentials, MAX_ATTEMPTS};
-use crate::failure::{Failure, code};
+use crate::{
+    failure::{Failure, code},
+    print::escaped,
+};
 
 /// Pause after a round over all endpoints in which nobody could be reached, doubled each time up to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
@@ -110,7 +114,7 @@ impl Fault {
     pub(crate) fn failure(&self, code: i32) -> Failure {
         // For etcdctl this is no connection at all.
         let code = if matches!(self, Self::Login(_)) { code::BAD_CONNECTION } else { code };
-        let failure = Failure::new(code, self.text());
+        let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         match self {
             Self::Deadline { refused: Some((endpoint, why)) } => failure.hint(format!(
                 "Nobody answered at {endpoint}: {why}. Is a member running there? --endpoints names members (default \
@@ -121,6 +125,27 @@ impl Fault {
                  `conclavectl status` shows what is wrong; --command-timeout says how long to wait.",
             ),
             Self::Status(_) | Self::Login(_) | Self::Refused(_) => failure,
+        }
+    }
+
+    fn is_retryable(&self) -> bool {
+        // etcd's lock services report every error with the code `Unknown`.
+        const TEXTS: [&str; 8] = [
+            "etcdserver: request timed out",
+            "etcdserver: no leader",
+            "etcdserver: leader changed",
+            "etcdserver: too many requests",
+            "etcdserver: requested lease not found",
+            "mutex: session is expired",
+            "election: not leader",
+            "context canceled",
+        ];
+        match self {
+            Self::Deadline { .. } => true,
+            Self::Status(status) => {
+                self.is_unavailable() || TEXTS.iter().any(|text| status.message().starts_with(text))
+            }
+            Self::Login(_) | Self::Refused(_) => false,
         }
     }
 
@@ -179,12 +204,16 @@ impl Client {
             let status = format!("trying to send message larger than max ({size} vs. {})", self.config.max_send);
             return Err(Fault::Status(Status::resource_exhausted(status)));
         }
-        let mut attempt = 0;
+        let (mut attempt, mut renewed) = (0, false);
         loop {
             attempt += 1;
             let channel = self.connected(deadline).await?;
             let request = self.request(message.clone(), deadline);
-            let Some(answer) = deadline.limit(send(channel, request)).await else {
+            let response = send(channel, request);
+            let response =
+                async { if repeat == Repeat::Yes { self.with_failover(response).await } else { response.await } };
+            let Some(answer) = deadline.limit(response).await else {
+                self.disconnect();
                 return Err(Fault::Deadline { refused: None });
             };
             let status = match answer {
@@ -196,17 +225,43 @@ impl Client {
             if deadline.is_over() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
                 return Err(Fault::Deadline { refused: None });
             }
-            let broken = is_broken(&status);
-            if broken {
-                self.channels[self.at] = None;
+            if !renewed && self.can_log_in_again(status.message()) {
+                (self.token, self.channel, renewed) = (None, None, true);
+                continue;
             }
-            let again = repeat == Repeat::Yes && (broken || status.code() == Code::Unavailable);
+            renewed = false;
+            let failed = is_broken(&status) || status.code() == Code::Unavailable;
+            if failed {
+                self.disconnect();
+            }
+            let again = repeat == Repeat::Yes && failed;
             if !again || attempt >= MAX_ATTEMPTS || deadline.is_over() {
                 return Err(Fault::Status(status));
             }
-            self.at = (self.at + 1) % self.channels.len();
             tokio::time::sleep(FIRST_PAUSE).await;
         }
+    }
+
+    /// Waits for a response on the current connection, and fails as unavailable if another member should be used instead.
+    pub(crate) async fn with_failover<T>(
+        &self,
+        response: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let Some(channel) = &self.channel else { return response.await };
+        tokio::select! {
+            biased;
+            response = response => response,
+            _ = self.config.links.failover(&self.config.targets, self.at, channel) => {
+                Err(Status::unavailable("the member does not respond or has no leader"))
+            }
+        }
+    }
+
+    /// Whether this error says that the token is stale, and there is a password to get a new one.
+    pub(crate) fn can_log_in_again(&self, error: &str) -> bool {
+        let stale = ["invalid auth token", "revision of auth store is old", "user name is empty"];
+        matches!(self.config.credentials, Some(Credentials::Password { .. }))
+            && stale.iter().any(|text| error.ends_with(text))
     }
 
     /// A message with what every request carries.
@@ -223,20 +278,20 @@ impl Client {
         request
     }
 
-    /// The connection in use, or one that is made now. Endpoints are tried in order, again and again, until the time is
+    /// The connection in use, or one that is made now. Endpoints are tried again and again, until the time is
     /// over: a member that is being restarted is back in a moment.
     pub(crate) async fn connected(&mut self, deadline: Deadline) -> Result<Channel, Fault> {
         let mut pause = FIRST_PAUSE;
         loop {
-            for _ in 0..self.channels.len() {
-                if let Some(channel) = &self.channels[self.at] {
-                    return Ok(channel.clone());
-                }
-                if let Some(channel) = self.dialed(deadline).await? {
-                    return Ok(channel);
-                }
-                self.at = (self.at + 1) % self.channels.len();
+            if let Some(channel) = &self.channel {
+                return Ok(channel.clone());
             }
+            let Some((endpoint, why)) = Box::pin(self.dial(deadline)).await? else { continue };
+            self.debug(|| format!("{endpoint}: {why}"));
+            if self.refused.is_none() && deadline.left().is_none() {
+                eprintln!("Waiting for {endpoint}: {}", escaped(&why));
+            }
+            self.refused = Some((endpoint, why));
             if deadline.limit(tokio::time::sleep(pause)).await.is_none() {
                 return Err(self.out_of_time());
             }
@@ -244,32 +299,34 @@ impl Client {
         }
     }
 
-    async fn dialed(&mut self, deadline: Deadline) -> Result<Option<Channel>, Fault> {
-        let (config, at) = (self.config.clone(), self.at);
-        let target = &config.targets[at];
-        let Some(dialed) = deadline.limit(config.links.dial(target)).await else { return Err(self.out_of_time()) };
-        match dialed {
-            Ok(channel) => {
-                self.debug(|| format!("connected to {}", target.text));
-                self.authenticate(&channel, deadline).await?;
-                self.channels[at] = Some(channel.clone());
-                Ok(Some(channel))
+    /// Connects and logs in. After a transient failure, returns the endpoint and the reason.
+    async fn dial(&mut self, deadline: Deadline) -> Result<Option<(String, String)>, Fault> {
+        let dialed = deadline.limit(self.config.links.dial_any(&self.config.targets, self.at)).await;
+        let (at, channel) = match dialed.ok_or_else(|| self.out_of_time())? {
+            Err(conclave_client::Error::Unreachable { endpoint, why }) => return Ok(Some((endpoint, why))),
+            dialed => dialed?,
+        };
+        self.at = at;
+        self.debug(|| format!("connected to {}", self.endpoint()));
+        let config = self.config.clone();
+        let login = tokio::select! {
+            login = self.authenticate(&channel, deadline) => login,
+            _ = config.links.failover(&config.targets, at, &channel) => Err(Fault::Login(Status::unavailable("no response to the login"))),
+        };
+        match login {
+            Err(Fault::Login(status)) if is_broken(&status) || status.code() == Code::Unavailable => {
+                self.disconnect();
+                return Ok(Some((config.targets[at].text.clone(), status_text(&status))));
             }
-            Err(why) => {
-                self.debug(|| format!("{}: {why}", target.text));
-                if self.refused.is_none() && deadline.left().is_none() {
-                    // It will be tried for ever: who waits should know for what.
-                    eprintln!("Waiting for {}: {why}", target.text);
-                }
-                self.refused = Some(why);
-                Ok(None)
-            }
+            login => login?,
         }
+        config.preferred.store(at, Relaxed);
+        (self.channel, self.refused) = (Some(channel), None);
+        Ok(None)
     }
 
     fn out_of_time(&self) -> Fault {
-        let refused = self.refused.clone().map(|why| (self.endpoint().to_owned(), why));
-        Fault::Deadline { refused }
+        Fault::Deadline { refused: self.refused.clone() }
     }
 
     /// Says who asks, once. A server that asks nobody is content with that.
@@ -302,9 +359,15 @@ impl Client {
         }
     }
 
-    /// Forgets the connection in use; the next request tries the next endpoint first.
+    /// Drops the connection. The next request tries the next endpoint first.
+    fn disconnect(&mut self) {
+        self.channel = None;
+        self.at = (self.at + 1) % self.config.targets.len();
+    }
+
+    /// Prepares to reopen a broken stream: the next request connects and logs in again.
     pub(crate) fn leave(&mut self) {
-        self.channels[self.at] = None;
-        self.at = (self.at + 1) % self.channels.len();
+        self.token = None;
+        self.disconnect();
     }
 }

@@ -9,9 +9,7 @@
 //! - *Attempts are bounded* by the command's deadline, and for requests without one by [`MAX_ATTEMPTS`].
 //! - *Who the server is gets checked* unless `--insecure-skip-tls-verify` says otherwise (`tls`).
 //!
-//! *Life of a call*: the current endpoint's connection is used or made; where that fails the next endpoint is tried, a
-//! pause after each round; then the request goes out with the token and the time that is left. An answer `Unavailable`
-//! to a read moves on to the next endpoint.
+//! The library's `TransportOptions::dial_any` chooses the member, and its `failover` decides when a read moves to another.
 //!
 //! *Not here*: watches and renewals that outlive a connection (`commands`), texts for people (`failure`).
 //!
@@ -22,13 +20,19 @@ mod password;
 mod tls;
 mod visit;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use tonic::{metadata::AsciiMetadataValue, transport::Channel};
 
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
 pub(crate) use conclave_client::Endpoint;
-use conclave_client::Links;
+use conclave_client::TransportOptions;
 pub(crate) use password::ask as ask_password;
 pub(crate) use visit::{METRICS, Validity, Visitor};
 
@@ -48,12 +52,14 @@ const MAX_SEND: usize = 2 << 20;
 #[derive(Clone)]
 pub(crate) struct Config {
     pub(crate) targets: Vec<Endpoint>,
-    links: Links,
+    links: TransportOptions,
     pub(crate) command_timeout: Duration,
     max_send: usize,
     pub(crate) max_recv: usize,
     credentials: Option<Credentials>,
     pub(crate) debug: bool,
+    /// The index of the target that was last connected to. New clients start there.
+    preferred: Arc<AtomicUsize>,
 }
 
 #[derive(Clone)]
@@ -84,7 +90,7 @@ impl Config {
         }
         Ok(Self {
             targets,
-            links: Links {
+            links: TransportOptions {
                 tls: tls::config(globals)?,
                 dial_timeout: globals.dial_timeout,
                 keepalive: (globals.keepalive_time.max(SHORTEST_KEEPALIVE), globals.keepalive_timeout),
@@ -94,13 +100,16 @@ impl Config {
             max_recv,
             credentials: credentials(globals)?,
             debug: globals.debug,
+            preferred: Arc::default(),
         })
     }
 
     /// The same for what is held by a session.
     pub(crate) fn options(&self) -> conclave_client::Options {
-        let endpoints = self.targets.iter().map(|target| target.text.clone());
-        let options = conclave_client::Options::new(endpoints).links(self.links.clone()).deadline(self.command_timeout);
+        let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
+        let endpoints = endpoints.map(|target| target.text.clone());
+        let options =
+            conclave_client::Options::new(endpoints).transport(self.links.clone()).deadline(self.command_timeout);
         match self.credentials.clone() {
             None => options,
             Some(Credentials::Password { user, password }) => options.user(user, password),
@@ -110,7 +119,7 @@ impl Config {
 
     /// The same for other members.
     pub(crate) fn to(&self, targets: Vec<Endpoint>) -> Self {
-        Self { targets, ..self.clone() }
+        Self { targets, preferred: Arc::default(), ..self.clone() }
     }
 }
 
@@ -139,18 +148,18 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) config: Arc<Config>,
-    channels: Vec<Option<Channel>>,
+    channel: Option<Channel>,
     /// The endpoint in use.
     at: usize,
     token: Option<AsciiMetadataValue>,
-    /// Why the last attempt to connect failed.
-    refused: Option<String>,
+    /// The endpoint and the error of the last attempt to connect, if it failed.
+    refused: Option<(String, String)>,
 }
 
 impl Client {
     pub(crate) fn new(config: Config) -> Self {
-        let channels = vec![None; config.targets.len()];
-        Self { config: Arc::new(config), channels, at: 0, token: None, refused: None }
+        let at = config.preferred.load(Relaxed);
+        Self { config: Arc::new(config), channel: None, at, token: None, refused: None }
     }
 
     /// The endpoint in use, as it was given.

@@ -28,5 +28,5 @@ fn line() -> io::Result<String> {
     if io::stdin().lock().read_line(&mut text)? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(String::from_utf8_lossy(crate::input::content(text.as_bytes())).into_owned())
 }

@@ -67,7 +67,7 @@ async fn the_next_endpoint_is_tried_where_nobody_listens() {
 async fn a_write_is_not_repeated() {
     let (one, two) = (silent().await, silent().await);
     for (repeat, times) in [(Repeat::No, 1), (Repeat::Yes, 3)] {
-        let mut client = client(&format!("--endpoints={one},{two} --command-timeout=5s"));
+        let mut client = client(&format!("--endpoints={one},{two} --dial-timeout=200ms --command-timeout=60s"));
         let (deadline, mut sent) = (client.deadline(), 0);
         let answer = client
             .call(repeat, deadline, pb::PutRequest::default(), async |_, _| {

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::DateTime;
-use conclave_client::{Encryption, Endpoint, Place};
+use conclave_client::{Address, Encryption, Endpoint};
 use reqwest::tls::TlsInfo;
 use rustls::ClientConfig;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer};
@@ -76,7 +76,7 @@ impl Visitor {
             tls.alpn_protocols = vec![b"http/1.1".to_vec()];
             builder = builder.tls_backend_preconfigured(tls).tls_info(true);
         }
-        if let Place::Unix(path) = &target.place {
+        if let Address::Unix(path) = &target.place {
             builder = builder.unix_socket(path.as_path());
         }
         let http = builder.build().map_err(|error| innermost(&error))?;

@@ -12,7 +12,7 @@ use crate::{
     cli::{Cluster, Globals},
     client::{Client, Repeat},
     failure::{Failure, code},
-    print::{Format, draw, emit},
+    print::{Format, draw, emit, escaped},
 };
 
 pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failure> {
@@ -104,7 +104,7 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let session = session(globals)?;
     let request = admin::ReplaceRequest { old_id, new_id };
     let answer = ask!(session.client(), Repeat::No, AdminClient.replace, request)?;
-    let name = |member: &pb::Member| format!("{:x} {}\n", member.id, member.name);
+    let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
     let members: String = answer.members.iter().map(name).collect();
     emit(format!("Member {new_id:16x} has taken the place of {old_id:16x}. The members are\n{members}").as_bytes())
 }
@@ -137,7 +137,7 @@ async fn certificates(session: &Session) -> Result<(), Failure> {
                     "{} {}: the files as they are now are not used: {}\n",
                     client.endpoint(),
                     one.door,
-                    one.trouble
+                    escaped(&one.trouble)
                 );
             }
             let row = [client.endpoint(), &one.door, is, &one.subject, &ends, &one.file, &fingerprint.join(":")];

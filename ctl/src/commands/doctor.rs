@@ -9,7 +9,7 @@ use super::{
 use crate::{
     cli::{Doctor, Globals},
     failure::{Failure, code},
-    print::{Format, emit},
+    print::{Format, emit, escaped},
 };
 
 pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure> {
@@ -52,14 +52,14 @@ fn report(picture: &Picture, findings: &[Finding]) -> String {
             Weight::Soon => "SOON",
             Weight::Note => "NOTE",
         };
-        let Finding { what, consequence, todo, .. } = finding;
+        let (what, consequence, todo) = (escaped(&finding.what), escaped(&finding.consequence), escaped(&finding.todo));
         out += &format!("\n{word:5}  {what}\n       {consequence}\n     → {todo}\n");
     }
     if !picture.closer.unseen.is_empty() {
         out += "\nNot looked at:\n";
     }
     for unseen in &picture.closer.unseen {
-        out += &format!("  - {unseen}\n");
+        out += &format!("  - {}\n", escaped(unseen));
     }
     let count = |weight| findings.iter().filter(|finding| finding.weight == weight).count();
     out += &match (count(Weight::Wrong), count(Weight::Soon), count(Weight::Note)) {

@@ -49,6 +49,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         open(file.path())?;
         let written = fs::read(file.path())
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read what was written: {error}")))?;
+        let written = crate::input::without_editor_additions(&text, &written);
         if written == text {
             return emit(b"Nothing was changed.\n");
         }
@@ -130,6 +131,7 @@ impl Form {
             Self::Text { has_newline } => {
                 if !has_newline && written.ends_with(b"\n") {
                     written.pop();
+                    written.pop_if(|last| *last == b'\r');
                 }
                 Ok(written.into())
             }

@@ -1,7 +1,8 @@
 //! `elect`.
 
-use std::{ffi::OsString, time::Duration};
+use std::ffi::OsString;
 
+use conclave_client::Backoff;
 use conclave_proto::{
     etcdserverpb as pb,
     v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse, election_client::ElectionClient},
@@ -9,19 +10,17 @@ use conclave_proto::{
 
 use super::{
     Session, ask, bytes,
-    session::{Held, Stop},
+    session::{Held, Stop, warn_if_foreign},
 };
 use crate::{
     cli::{Elect, Globals},
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
-    print::Answer,
+    print::{Answer, warn},
 };
 
 /// Seconds that a leader's lease lives at most after its last renewal, as in etcdctl.
 const TTL: i64 = 60;
-/// Pause before the next endpoint is asked who leads.
-const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
     let listen = args.listen;
@@ -45,38 +44,42 @@ pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
 async fn campaign(session: &Session, name: OsString, proposal: OsString) -> Result<(), Failure> {
     let mut held = Held::new(session, TTL).await?;
     let done = lead(session, &mut held, name, proposal).await;
-    let given_back = held.give_back().await;
-    done.and(given_back)
+    held.close().await;
+    done
 }
 
 async fn lead(session: &Session, held: &mut Held, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    const EXPIRED: &str = "elect: session expired";
-    // It may be asked for again: a lease has one place in the line.
-    let request = CampaignRequest { name: bytes(name), lease: held.lease(), value: bytes(proposal) };
-    let mut client = session.client();
-    let elected = async { ask!(client, by Deadline::NEVER, Repeat::Yes, ElectionClient.campaign, request) };
-    let elected = held.turn(elected, EXPIRED).await?;
-    let key = held.key(elected.leader.unwrap_or_default().key, EXPIRED).await?;
-    session.print(&Answer::Get(key))?;
-    held.rest(EXPIRED).await
+    let (name, value, mut client) = (bytes(name), bytes(proposal), session.client());
+    let request = async |lease| {
+        // Safe to repeat: a lease has one key in the queue.
+        let request = CampaignRequest { name: name.clone(), lease, value: value.clone() };
+        let leader =
+            ask!(client, by Deadline::NEVER, Repeat::Yes, ElectionClient.campaign, request)?.leader.unwrap_or_default();
+        Ok((leader.key, leader.rev))
+    };
+    let (found, _) = held.acquire(&name, request).await?;
+    let kv = found.kvs[0].clone();
+    session.print(&Answer::Get(found))?;
+    held.hold(&kv, "elect: session expired").await
 }
 
 /// Shows who leads until it is stopped, over as many connections as that takes.
 async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
     let mut client = session.client();
     let request = LeaderRequest { name: bytes(name) };
-    let mut last = None;
+    let (mut last, mut backoff) = (None, Backoff::default());
     loop {
         let fault = match follow(session, &mut client, &request, &mut last).await {
             Ok(()) => Fault::Status(tonic::Status::unavailable("the stream ended")),
             Err(Ended::Faulty(fault)) => fault,
             Err(Ended::Failed(failure)) => return Err(failure),
         };
-        if !fault.is_unavailable() {
+        if !fault.is_unavailable() && !client.can_log_in_again(&fault.text()) {
             return Err(fault.into());
         }
         client.leave();
-        tokio::time::sleep(PAUSE).await;
+        warn(format_args!("{}; reconnecting", fault.text()));
+        backoff.wait().await;
     }
 }
 
@@ -101,6 +104,7 @@ async fn follow(
         let now = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
         if now != *last {
             *last = now;
+            kv.iter().for_each(|kv| warn_if_foreign(&request.name, kv));
             let answer = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
             session.print(&Answer::Get(answer)).map_err(Ended::Failed)?;
         }

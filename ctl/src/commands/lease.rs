@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use conclave_proto::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 
 use super::{Session, ask, stub};
 use crate::{
@@ -111,7 +110,8 @@ async fn renew_until_gone(
             };
         loop {
             let left = Deadline::after(end.saturating_duration_since(Instant::now()));
-            match renewals.renew(id, left).await {
+            let renewal = client.with_failover(async { Ok(renewals.renew(id, left).await) }).await;
+            match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
                 Ok(response) if response.ttl <= 0 => return Ok(()),
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
@@ -121,7 +121,7 @@ async fn renew_until_gone(
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 // Anything but a lost connection or a leader that is being chosen is for good.
-                Err(fault) if !fault.is_unavailable() && !is_leaderless(&fault) => {
+                Err(fault) if !fault.is_unavailable() && !client.can_log_in_again(&fault.text()) => {
                     return Err(fault.failure(code::BAD_CONNECTION));
                 }
                 Err(_) => break,
@@ -130,10 +130,6 @@ async fn renew_until_gone(
         client.leave();
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-fn is_leaderless(fault: &Fault) -> bool {
-    matches!(fault, Fault::Status(status) if status.code() == Code::Unavailable)
 }
 
 /// A stream of renewals.

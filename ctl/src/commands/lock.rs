@@ -4,11 +4,15 @@ use std::{
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
     process::Command,
+    time::Duration,
 };
 
 use conclave_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 
-use super::{Session, ask, bytes, program, session::Held};
+use super::{
+    Session, ask, bytes, program,
+    session::{Held, Holding},
+};
 use crate::{
     cli::{Globals, Lock},
     client::{Deadline, Repeat},
@@ -25,28 +29,35 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     };
     let session = Session::new(globals)?;
     let mut held = Held::new(&session, args.ttl).await?;
-    let done = hold(&session, &mut held, name, words.collect()).await;
-    let given_back = held.give_back().await;
-    done.and(given_back)
+    let done = hold(&session, &mut held, name, words.collect(), args.kill_after).await;
+    held.close().await;
+    done
 }
 
-async fn hold(session: &Session, held: &mut Held, name: OsString, words: Vec<OsString>) -> Result<(), Failure> {
-    // It may be asked for again: a lease has one place in the line.
-    let request = LockRequest { name: bytes(name), lease: held.lease() };
-    let mut client = session.client();
-    let locked = async { ask!(client, by Deadline::NEVER, Repeat::Yes, LockClient.lock, request) };
-    let locked = held.turn(locked, EXPIRED).await?;
-    let key = held.key(locked.key, "lock lost on init").await?;
-    let [program, args @ ..] = words.as_slice() else {
-        session.print(&Answer::Get(key))?;
-        return held.rest(EXPIRED).await;
+async fn hold(
+    session: &Session,
+    held: &mut Held,
+    name: OsString,
+    words: Vec<OsString>,
+    kill_after: Duration,
+) -> Result<(), Failure> {
+    let (name, mut client) = (bytes(name), session.client());
+    let request = async |lease| {
+        // Safe to repeat: a lease has one key in the queue.
+        let locked =
+            ask!(client, by Deadline::NEVER, Repeat::Yes, LockClient.lock, LockRequest { name: name.clone(), lease })?;
+        Ok((locked.key, locked.header.unwrap_or_default().revision))
     };
-    let kv = &key.kvs[0];
-    let mut command = Command::new(program);
-    command.args(args);
-    command.env("ETCD_LOCK_KEY", OsStr::from_bytes(&kv.key));
-    command.env("ETCD_LOCK_REV", locked.header.unwrap_or_default().revision.to_string());
-    // Who comes later in the line has a later one.
-    command.env("CONCLAVE_LOCK_TOKEN", kv.create_revision.to_string());
-    program::run(held, command).await
+    let (found, revision) = held.acquire(&name, request).await?;
+    let kv = found.kvs[0].clone();
+    if words.is_empty() {
+        session.print(&Answer::Get(found))?;
+        return held.hold(&kv, EXPIRED).await;
+    }
+    let prepare = |command: &mut Command| {
+        command.env("ETCD_LOCK_KEY", OsStr::from_bytes(&kv.key));
+        command.env("ETCD_LOCK_REV", revision.to_string());
+        command.env("CONCLAVE_LOCK_TOKEN", kv.create_revision.to_string());
+    };
+    program::check_status(program::supervise(held, &Holding::Key(&kv), &words, kill_after, prepare).await?)
 }

@@ -78,6 +78,9 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
             return Err(Failure::bad_args(format!("too many arguments{meant}")));
         }
     };
+    if name.contains(|c: char| c.is_control() || "$`\"\\".contains(c)) {
+        return Err(Failure::bad_args("a member name must not contain control characters, $, `, \" or \\"));
+    }
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner: learner };
     let session = Session::new(globals)?;
     request.peer_ur_ls.iter().try_for_each(|url| check(url))?;
@@ -92,6 +95,8 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
         let name = if member.id == id { name.clone() } else { member.name.clone() };
         member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
     };
+    // These lines get pasted into a shell, and other members chose their own names.
+    let quote = |text: &[u8]| quote(text).replace('$', "\\$").replace('`', "\\`");
     let cluster: Vec<_> = response.members.iter().flat_map(each).collect();
     emit(
         format!(

@@ -10,7 +10,7 @@ use crate::{
     cli::{Globals, Service, ServiceInstance},
     client::Fault,
     failure::{Failure, code},
-    print::{Format, emit},
+    print::{Format, emit, escaped, escaped_json, warn},
 };
 
 pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failure> {
@@ -23,15 +23,24 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     let mut stop = Stop::new()?;
     let client = session.config.options().connect().await.map_err(Fault::from)?;
     match command {
-        Service::Register(ServiceInstance { service, address, weight, zone, labels, check, patience }) => {
+        Service::Register(ServiceInstance {
+            service,
+            address,
+            weight,
+            zone,
+            labels,
+            check,
+            patience,
+            remove_after,
+        }) => {
             let labels = labels.into_iter().collect();
             let record = Record { weight, zone, labels, ..Record::new(address) };
             if let Some(check) = check {
-                let registered = client.register_checked(&service, &record, &check, patience).await;
+                let registered = client.register_checked_with(&service, &record, &check, patience, remove_after).await;
                 if matches!(registered, Err(Error::SessionLost)) {
                     return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
                         .hint(
-                            "The leader's log says why. Members ask only who is among their --health-checks-targets.",
+                            "The leader's log says why. Members probe only addresses within --health-checks-targets.",
                         ));
                 }
                 registered.map_err(Fault::from)?;
@@ -42,6 +51,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             stop.asked().await;
             registration.leave().await;
         }
+        Service::Deregister { service, address } => client.deregister(&service, &address).await?,
         Service::List { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
             for found in instances(&service).values() {
@@ -50,7 +60,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         }
         Service::Watch { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            let (mut news, mut known) = (service.news(), BTreeMap::new());
+            let (mut news, mut known) = (service.subscribe(), BTreeMap::new());
             loop {
                 let now = instances(&service);
                 for gone in known.iter().filter(|(id, _)| !now.contains_key(*id)).map(|(_, found)| found) {
@@ -78,7 +88,7 @@ fn itself(registration: &Registration) -> Found {
 /// What is no instance is said, and passed over as callers do.
 fn instances(service: &Discovery) -> BTreeMap<String, Found> {
     let (found, rejected) = service.instances();
-    rejected.iter().for_each(|one| eprintln!("Warning: {one}"));
+    rejected.iter().for_each(warn);
     found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
@@ -103,5 +113,6 @@ fn show(sign: &str, found: &Found, is_json: bool) -> Result<(), Failure> {
         words.extend(labels.iter().map(|(name, value)| format!("{name}={value}")));
         format!("{sign}{}{}", if sign.is_empty() { "" } else { " " }, words.join(" "))
     };
+    let line = if is_json { escaped_json(&line) } else { escaped(&line) };
     emit(format!("{line}\n").as_bytes())
 }

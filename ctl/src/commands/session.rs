@@ -1,145 +1,198 @@
-//! What is held as long as this command runs: by a session, whose holder knows until when nobody else can have it.
+//! The session of a command that holds a lock, a job or leadership, and the loop that replaces a lost session.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_client::{SessionOptions, queue::Claim};
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use conclave_client::{Backoff, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
+use conclave_proto::etcdserverpb as pb;
+use tokio::time::{sleep, timeout};
 
-use super::{Session, ask};
+use super::{Session, program::TERM_FRACTION};
+pub(super) use crate::supervisor::Stop;
 use crate::{
-    client::{Client, Fault, Repeat},
+    client::Fault,
     failure::{Failure, code},
+    print::{shown, warn},
 };
 
-/// What etcd's own client takes where no time is given.
+/// The default of etcd's client.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
-/// No server of ours holds a session for longer without a sign of life.
+/// The server's limit.
 const LONGEST_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// When a waiter first says which key it waits for, and how often it looks for a foreign key afterwards.
+const FIRST_NOTICE: Duration = Duration::from_secs(1);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a command holds, and how it ends.
 pub(super) struct Held {
-    client: Client,
     pub(super) term: Term,
     pub(super) stop: Stop,
 }
 
-/// How long nobody else can have it.
+/// One session.
 pub(super) struct Term {
+    client: conclave_client::Client,
     session: conclave_client::Session,
-    ttl: Duration,
-    /// A job that is run, and its visibility time-out.
-    pub(super) claim: Option<(Arc<Claim>, Duration)>,
+    pub(super) ttl: Duration,
+}
+
+/// What a session holds. It can be taken away while the session lives.
+pub(super) enum Holding<'a> {
+    Key(&'a KeyValue),
+    /// With the visibility timeout of its queue.
+    Job(&'a Claim, Duration),
+    Shard(&'a Shard),
 }
 
 impl Term {
-    /// Comes back when others may have it within this part of its TTL.
-    pub(super) async fn nearly_over(&self, part: u32) {
-        let session = self.session.unprotected_within(self.ttl / part);
-        let Some((claim, visibility)) = &self.claim else { return session.await };
-        tokio::select! {
-            () = session => {}
-            () = claim.unprotected_within(*visibility / part) => {}
-        }
+    async fn begin(client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
+        // Members renew a session after a third of its TTL, so they can promise no more than the rest.
+        let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
+        Ok(Self { session: conclave_client::Session::begin(&client, options).await?, client, ttl })
     }
-}
 
-/// The signals that ask for an end. From its making on they do not end the program by themselves.
-pub(super) struct Stop {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Stop {
-    pub(super) fn new() -> Result<Self, Failure> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))
+    /// Completes when `holding` is lost, or can expire within this fraction of the TTL.
+    pub(super) async fn at_risk(&self, holding: &Holding<'_>, fraction: u32) {
+        let taken = async {
+            match holding {
+                Holding::Key(kv) => self.client.deleted(kv.key.clone(), kv.create_revision).await,
+                Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / fraction).await,
+                Holding::Shard(shard) => shard.unprotected().await,
+            }
         };
-        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
-    }
-
-    pub(super) async fn asked(&mut self) {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+            () = self.session.unprotected_within(self.ttl / fraction) => {}
+            () = taken => {}
         }
     }
 
-    /// By somebody who names this process alone. An interrupt comes from the terminal, to all that run there.
-    pub(super) async fn asked_alone(&mut self) {
-        self.terminate.recv().await;
+    /// Waits until a program would not be stopped at once, as it would just after an outage.
+    async fn recovered(&self) {
+        while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / TERM_FRACTION)).await.is_ok() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Says which key is first in the queue of `name`, and warns if that is no lock key.
+    async fn explain_wait(&self, name: &[u8]) -> std::convert::Infallible {
+        sleep(FIRST_NOTICE).await;
+        let mut last = None;
+        loop {
+            let first = self.client.leader(&String::from_utf8_lossy(name)).await.ok().flatten();
+            if let Some(kv) = first.filter(|kv| kv.lease != self.session.id() && last.as_ref() != Some(&kv.key)) {
+                if last.is_none() {
+                    eprintln!("Waiting for {}", shown(&kv.key, false));
+                }
+                warn_if_foreign(name, &kv);
+                last = Some(kv.key);
+            }
+            sleep(NOTICE_INTERVAL).await;
+        }
+    }
+}
+
+/// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
+pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
+    if !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat()) || kv.lease == 0 {
+        let (key, name) = (shown(&kv.key, false), shown(name, false));
+        warn(format_args!(
+            "{key} is not a lock key of {name}, but counts as its holder; use a name with no other keys under it"
+        ));
     }
 }
 
 impl Held {
-    /// Begins a session that others are rid of at most `ttl` seconds after its holder died.
+    /// Opens a session that ends at most `ttl` seconds after this process.
     pub(super) async fn new(session: &Session, ttl: i64) -> Result<Self, Failure> {
-        // First, so that whoever stops the program finds that it gives back what it holds.
+        // First, so that a signal never leaves a session behind.
         let stop = Stop::new()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
-        let ttl = ttl.min(LONGEST_TTL);
-        // The most that members promise at any time, as they renew a session when a third of its time is over: it bridges
-        // the loss of one of them, and leaves time to stop when all are silent.
-        let options = SessionOptions { ttl, grace: ttl * 2 / 3, delay: Duration::ZERO };
-        let begun = async {
-            let client = session.config.options().connect().await?;
-            conclave_client::Session::begin(&client, options).await
-        };
-        let term = Term { session: begun.await.map_err(Fault::from)?, ttl, claim: None };
-        Ok(Self { client: session.client(), term, stop })
+        Ok(Self { term: Term::begin(session.config.options().connect().await?, ttl.min(LONGEST_TTL)).await?, stop })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
         &self.term.session
     }
 
-    /// What is put with it goes when the session ends.
-    pub(super) fn lease(&self) -> i64 {
-        self.term.session.id()
-    }
-
-    /// Waits for an answer that comes when it is this one's turn.
-    pub(super) async fn turn<T>(
+    /// Runs `work`, and again with a new session after each retryable failure. Returns `None` if a signal arrives in between.
+    pub(super) async fn rejoining<T>(
         &mut self,
-        answer: impl Future<Output = Result<T, Fault>>,
-        expired: &str,
-    ) -> Result<T, Failure> {
-        tokio::select! {
-            answer = answer => Ok(answer?),
-            () = self.stop.asked() => Err(Failure::new(code::ERROR, "context canceled")),
-            () = self.term.session.ended() => Err(Failure::new(code::ERROR, expired)),
+        mut work: impl AsyncFnMut(&mut Self) -> Result<T, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let (mut stop, mut backoff) = (Stop::new()?, Backoff::default());
+        loop {
+            let mut failure = match work(self).await {
+                Ok(done) => return Ok(Some(done)),
+                Err(failure) => failure,
+            };
+            self.term = loop {
+                if !failure.is_retryable {
+                    return Err(failure);
+                }
+                let reopen = async {
+                    warn(format_args!("{}; reconnecting", failure.text()));
+                    backoff.wait().await;
+                    Term::begin(self.term.client.clone(), self.term.ttl).await
+                };
+                tokio::select! {
+                    biased;
+                    () = stop.asked() => return Ok(None),
+                    reopened = reopen => match reopened {
+                        Ok(term) => break term,
+                        Err(next) => failure = next,
+                    },
+                }
+            };
+            eprintln!("Reconnected with a new session");
         }
     }
 
-    /// Holds on until somebody wants an end.
+    /// Waits for the lock `name`, through any outage. `request` queues a lease, and returns its key and the revision of the grant.
+    pub(super) async fn acquire(
+        &mut self,
+        name: &[u8],
+        mut request: impl AsyncFnMut(i64) -> Result<(Bytes, i64), Fault>,
+    ) -> Result<(pb::RangeResponse, i64), Failure> {
+        let lost = || Failure::new(code::ERROR, "session expired").retryable(true);
+        let attempt = async |Self { term, stop }: &mut Self| {
+            let granted = async {
+                let (key, revision) = request(term.session.id()).await?;
+                let found = term.client.range(pb::RangeRequest { key, ..Default::default() }).await?;
+                term.recovered().await;
+                // A newer key of the same name comes from a delayed attempt, and was not granted.
+                let is_granted = found.kvs.first().is_some_and(|kv| kv.create_revision <= revision);
+                if is_granted { Ok(Some((found, revision))) } else { Err(lost()) }
+            };
+            tokio::select! {
+                biased;
+                () = stop.asked() => Ok(None),
+                () = term.session.ended() => Err(lost()),
+                granted = granted => granted,
+                never = term.explain_wait(name) => match never {},
+            }
+        };
+        self.rejoining(attempt).await?.flatten().ok_or_else(|| Failure::new(code::ERROR, "context canceled"))
+    }
+
+    /// Holds a key until a signal arrives.
     ///
     /// # Errors
-    /// If somebody else may have it before that.
-    pub(super) async fn rest(&mut self, expired: &str) -> Result<(), Failure> {
+    /// With the text `expired` if the key is lost first.
+    pub(super) async fn hold(&mut self, kv: &KeyValue, expired: &str) -> Result<(), Failure> {
         tokio::select! {
             () = self.stop.asked() => Ok(()),
             () = self.term.session.unprotected() => Err(Failure::new(code::ERROR, expired)),
+            () = self.term.client.deleted(kv.key.clone(), kv.create_revision) => {
+                Err(Failure::new(code::ERROR, expired).hint("Its key was deleted, or its lease was revoked."))
+            }
         }
     }
 
-    /// The key that stands for it.
-    pub(super) async fn key(&mut self, key: Bytes, lost: &str) -> Result<pb::RangeResponse, Failure> {
-        let request = pb::RangeRequest { key, ..Default::default() };
-        let response = ask!(self.client, Repeat::Yes, KvClient.range, request)?;
-        if response.kvs.is_empty() { Err(Failure::new(code::ERROR, lost)) } else { Ok(response) }
-    }
-
-    /// Ends the session, and with it whatever is held.
-    pub(super) async fn give_back(self) -> Result<(), Failure> {
-        let session = self.term.session.clone();
-        let closed = async {
-            tokio::select! {
-                () = self.term.session.close() => {}
-                // Others may have it already: there is nothing left to give.
-                () = session.unprotected() => {}
-            }
-        };
-        Ok(self.client.deadline().limit(closed).await.ok_or(Fault::Deadline { refused: None })?)
+    /// Ends the session, which releases everything that it holds. If no member responds, it expires instead.
+    pub(super) async fn close(self) {
+        let session = self.term.session;
+        if session.state() == State::Alive {
+            let _ = timeout(Duration::from_secs(5), session.close()).await;
+        }
     }
 }

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     cli::Globals,
     failure::{Failure, code},
-    print::{Format, draw, emit, humanize},
+    print::{Format, draw, emit, escaped, humanize},
 };
 
 pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
@@ -37,7 +37,7 @@ fn screen(picture: &Picture, findings: &[Finding]) -> String {
             out += &format!("\n{title}:\n");
         }
         for finding in findings {
-            out += &format!("  - {}\n    → {}\n", finding.what, finding.todo);
+            out += &format!("  - {}\n    → {}\n", escaped(&finding.what), escaped(&finding.todo));
         }
     }
     if findings.is_empty() {

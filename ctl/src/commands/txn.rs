@@ -53,7 +53,7 @@ fn list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>)
         if read.is_err() || !line.ends_with(b"\n") {
             return Err(invalid("EOF").hint("Each of the three lists ends with an empty line, the last one too."));
         }
-        let line = line.trim_ascii();
+        let line = crate::input::content(&line).trim_ascii();
         if line.is_empty() {
             return Ok(found);
         }

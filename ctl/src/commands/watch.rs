@@ -103,8 +103,7 @@ fn read_orders(environment: &Environment, orders: &mpsc::Sender<Order>) {
             let text = "error reading watch request line: EOF";
             Order::End(Failure::new(code::INVALID_INPUT, text))
         } else {
-            line.pop();
-            match order(&line, environment) {
+            match order(crate::input::content(&line), environment) {
                 Ok(Some(order)) => order,
                 Ok(None) => continue,
                 Err(failure) => Order::End(failure),

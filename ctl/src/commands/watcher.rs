@@ -5,10 +5,10 @@ use std::{
     ffi::OsString,
     os::unix::ffi::OsStrExt,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 use bytes::Bytes;
+use conclave_client::Backoff;
 use conclave_proto::{
     etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion},
     mvccpb,
@@ -21,13 +21,11 @@ use super::{Session, stub};
 use crate::{
     client::{Client, Deadline, Fault},
     failure::{Failure, code},
-    print::{Answer, Watched, emit, quote},
+    print::{Answer, Watched, emit, quote, warn},
 };
 
 /// Requests under way on a stream: the watches that are begun one by one, and questions for progress.
 const REQUESTS: usize = 16;
-/// Pause before a stream is opened at the next endpoint.
-const PAUSE: Duration = Duration::from_millis(100);
 /// The watch id that means all watches of the stream.
 const ALL: i64 = -1;
 
@@ -50,7 +48,8 @@ pub(super) enum Order {
 
 /// Follows until no watch is left and none can come.
 pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>) -> Result<(), Failure> {
-    let mut following = Following { session, client: session.client(), watches: Vec::new(), stream: None };
+    let mut following =
+        Following { session, client: session.client(), watches: Vec::new(), stream: None, backoff: Backoff::default() };
     let mut more = true;
     loop {
         if following.stream.is_none() && !following.watches.is_empty() {
@@ -86,6 +85,7 @@ struct Following<'a> {
     client: Client,
     watches: Vec<Watch>,
     stream: Option<Stream>,
+    backoff: Backoff,
 }
 
 struct Watch {
@@ -128,7 +128,8 @@ impl Following<'_> {
             requests.send(self.watches[0].request()).await.expect("the queue is new");
             let mut request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-            match stub!(WatchClient, channel, self.client.config.max_recv).watch(request).await {
+            let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
+            match self.client.with_failover(stub.watch(request)).await {
                 Ok(responses) => {
                     let waiting = (0..self.watches.len()).collect();
                     self.stream = Some(Stream { requests, responses: responses.into_inner(), waiting });
@@ -164,6 +165,9 @@ impl Following<'_> {
     }
 
     async fn take(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
+        if response.canceled && self.client.can_log_in_again(&response.cancel_reason) {
+            return self.broken(&Status::unauthenticated(response.cancel_reason)).await;
+        }
         if response.created {
             return self.created(&response).await;
         }
@@ -234,9 +238,10 @@ impl Following<'_> {
     async fn broken(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
-        if fault.is_unavailable() && status.message() != "etcdserver: no leader" {
+        if fault.is_unavailable() || self.client.can_log_in_again(status.message()) {
+            warn(format_args!("{}; reconnecting", fault.text()));
             self.client.leave();
-            tokio::time::sleep(PAUSE).await;
+            self.backoff.wait().await;
             return Ok(());
         }
         while !self.watches.is_empty() {

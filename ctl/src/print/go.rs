@@ -41,6 +41,32 @@ pub(crate) fn shown(bytes: &[u8], hex: bool) -> String {
     if !bytes.is_empty() && plain.as_bytes() == bytes { plain.to_owned() } else { quoted }
 }
 
+/// Text within a line of our own output, with every character escaped that could end the line or control a terminal.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if printable(c) || matches!(c, '"' | '\\') {
+            out.push(c);
+        } else {
+            out.push_str(quote(c.encode_utf8(&mut [0; 4]).as_bytes()).trim_matches('"'));
+        }
+    }
+    out
+}
+
+/// The same for one line of JSON, which stays valid and keeps its meaning.
+pub(crate) fn escaped_json(json: &str) -> String {
+    let mut out = String::with_capacity(json.len());
+    for c in json.chars() {
+        if printable(c) || matches!(c, '"' | '\\') {
+            out.push(c);
+        } else {
+            out.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        }
+    }
+    out
+}
+
 /// Go's `unicode.IsPrint`. Rust knows the same of a character that is not the first of a string.
 fn printable(c: char) -> bool {
     let mut text = String::from("a");

@@ -27,13 +27,18 @@ use std::io::{self, Write};
 use conclave_proto::etcdserverpb as pb;
 use prost::Message;
 
-pub(crate) use go::{duration, humanize, quote, shown};
+pub(crate) use go::{duration, escaped, escaped_json, humanize, quote, shown};
 pub(crate) use paint::{Paint, Palette};
 pub(crate) use progress::Progress;
 pub(crate) use table::draw;
 pub(crate) use users::Users;
 
 use crate::failure::{Failure, code};
+
+/// Prints a warning on the standard error, which may be a terminal that has closed.
+pub(crate) fn warn(text: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "Warning: {}", escaped(&text.to_string()));
+}
 
 /// What may be shown.
 #[derive(Clone, Debug)]

@@ -1,6 +1,6 @@
 //! Tables with lines around them, as etcdctl draws lists.
 
-use super::{Answer, hash_rows, member_rows, status_rows};
+use super::{Answer, escaped, hash_rows, member_rows, status_rows};
 
 /// False: etcdctl has no such form of this answer.
 pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
@@ -44,6 +44,7 @@ pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
 
 /// A table with a head in the middle of its columns and cells at their right.
 pub(crate) fn draw(header: &[&str], rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect()).collect();
     let width = |text: &str| text.chars().count();
     let widths: Vec<usize> = header
         .iter()

@@ -343,20 +343,22 @@ ETCD_LOCK_REV=4
 CONCLAVE_LOCK_TOKEN=4
 ```
 
-etcdctl's `lock` lets its program go on when the lock is lost. Here, when the members have been silent for so long that others may soon have
-the lock, the program and all that it started get SIGTERM a tenth of `--ttl` before that, and SIGKILL if they still run then:
+Unlike etcdctl, `lock` ties the program and all its descendants to the lock. `queue work` and `cron` supervise their programs in the same way.
 
-```
-$ conclavectl lock deploy --ttl=5 -- ./deploy.sh
-Error: session expired: \"./deploy.sh\" was stopped, because the lock could not be kept
-Hint:  Either somebody ended its lease, or the members were silent for too long: `conclavectl status` shows how they are, and a larger --ttl bridges longer silence.
-$ echo $?
-75
-```
+| Event | Result |
+|---|---|
+| The program exits | The lock is released once its background processes have exited too. Its exit code becomes the command's |
+| `conclavectl` gets a terminating signal | Every process gets the signal, and SIGKILL after `--kill-after` (10 s). Use 0 for interactive programs that handle Ctrl-C |
+| `conclavectl` is killed | A watchdog process kills them all, before the lock expires |
+| The cluster is unreachable | They get SIGTERM a tenth of `--ttl` before the lock can expire, then SIGKILL. Exit code 75 |
+| The key is deleted or the lease revoked | They are killed as soon as that is seen, by when the next holder may have started. Exit code 75 |
 
-Silence of all members for a third of `--ttl` is always bridged, and so is the loss of the one that was asked. If `conclavectl` itself is killed by SIGKILL nothing stops
-the program: against that there is `CONCLAVE_LOCK_TOKEN`, which is higher for each later holder, so that whatever the program writes to can
-refuse a lower one than it has seen. SIGTERM to `conclavectl` is passed on to the program.
+An outage shorter than a third of `--ttl` is tolerated, and so is the loss of one member. The program cannot be stopped if `conclavectl` is paused, if it is
+killed together with the watchdog, or if the program has changed to a user that they may not signal. For those cases, have the protected resource reject a
+`CONCLAVE_LOCK_TOKEN` lower than one that it has seen.
+
+Once connected, a waiting `lock` or `elect`, `watch`, `queue work`, `topic consume` and `cron` reconnect after any outage and say so on the standard error.
+A waiter also names the key that it waits for, because every key under `NAME/` counts as part of the queue.
 
 ## Services
 
@@ -426,7 +428,9 @@ Hint:  What you wrote is in /tmp/conclavectl-b30QDa-motd
 
 ## Contexts
 
-A context is a name for a cluster: its endpoints, certificates and user, and where the password is to be had, which is never in the file.
+A context is a name for a cluster: its endpoints, certificates and user, and the source of its password, which is never in the file.
+These credentials go only to the context's own endpoints, unless both `--context` and `--endpoints` are on the command line. Credentials in `ETCDCTL_…`
+variables are not sent to a context's endpoints; use `CONCLAVECTL_…` for that.
 
 ```
 $ conclavectl context set lab --endpoints=127.0.0.1:42790
@@ -448,7 +452,7 @@ Error: /home/alice/.config/conclavectl/config.toml, line 9: unknown field `passw
 
 ## Manual pages
 
-`conclavectl man FOLDER` writes one page for each command, `conclavectl man` prints the first.
+`conclavectl man DIR` writes one page for each command, `conclavectl man` prints the first.
 
 ```
 $ conclavectl man ~/.local/share/man/man1 && man conclavectl-lock

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::{Discovery, Error, Keys, Options as Reach, Record};
+use conclave_client::{Check, Code, Discovery, Error, Keys, Options as Reach, Record};
 use conclave_proto::etcdserverpb as pb;
 use conclave_server::{
     config::TlsFlags,
@@ -12,7 +12,8 @@ use conclave_server::{
 use conclave_tests::{
     client::{Client as Stubs, in_time},
     cluster::eventually,
-    process::{Kind, Options, Server},
+    etcdctl::Bare,
+    process::{Kind, Options, Server, conclavectl},
     proxy::Proxy,
     secured::{Papers, secure},
 };
@@ -78,6 +79,69 @@ async fn a_wrong_certificate_is_named() -> Result<()> {
         Err(Error::Unreachable { why, .. }) if why.contains("no certificates are configured") => Ok(()),
         other => anyhow::bail!("{other:?}"),
     }
+}
+
+#[tokio::test]
+async fn tls_is_configured_from_pem_files() -> Result<()> {
+    let papers = Papers::new()?;
+    let server = secure(Kind::Conclave, papers.flags("", &papers.good, true))?;
+    let (options, ca) = (Reach::new([format!("https://{}", server.client)]), papers.file("windows.pem"));
+    std::fs::write(&ca, format!("\u{feff}{}", std::fs::read_to_string(&papers.authority.file)?.replace('\n', "\r\n")))?;
+    options
+        .clone()
+        .mutual_tls_from_pem(&ca, &papers.good.certificate, &papers.good.key)?
+        .connect()
+        .await?
+        .put("a", "1")
+        .await?;
+    ensure!(
+        options.tls_from_pem(&papers.good.key).is_err_and(|error| error.to_string().contains("holds no certificate"))
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_health_check_publishes_only_what_its_user_may_write() -> Result<()> {
+    let flags = ["--health-checks-targets=127.0.0.0/8", "--bcrypt-cost=4"].map(str::to_owned).to_vec();
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let ctl = Bare::new(server.client).by(conclavectl()?);
+    for line in [
+        "user add a:b",
+        "role add r",
+        "user grant-role a r",
+        "role grant-permission r readwrite conclave/checks/ --prefix",
+        "role grant-permission r readwrite web/ --prefix",
+    ] {
+        ensure!(ctl.run(&line.split(' ').collect::<Vec<_>>(), "")?.success, "{line}");
+    }
+    guard(&server).await?;
+    let client = Reach::new([server.url()]).user("a", "b").connect().await?;
+    let check = Check::Tcp(server.client.to_string());
+    client.register_checked("web", &Record::new("a:1"), &check, Duration::from_secs(10)).await?;
+    let definition = client.list(&Keys::prefix("conclave/checks/")).await?.kvs.remove(0).value;
+    let denied = client.put("conclave/checks/db/a:1", definition).await;
+    ensure!(matches!(denied, Err(Error::Refused { code: Code::PermissionDenied, .. })), "{denied:?}");
+    client.deregister("web", "a:1").await?;
+    ensure!(
+        client.get("web/a:1").await?.is_none()
+            && matches!(client.deregister("web", "a:1").await, Err(Error::NoSuch(_)))
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_watch_command_logs_in_again_after_a_restart() -> Result<()> {
+    let mut cluster =
+        conclave_tests::cluster::Cluster::unproxied(Kind::Conclave, 1, vec!["--bcrypt-cost=4".to_owned()])?;
+    guard(cluster.members[0].server.as_ref().expect("it runs")).await?;
+    let ctl = Bare::new(cluster.members[0].client).by(conclavectl()?);
+    let watch = ctl.follow(&["--user=root:secret", "watch", "k", "--rev=1"])?;
+    ctl.run(&["--user=root:secret", "put", "k", "before"], "")?;
+    watch.until("before")?;
+    cluster.kill(0)?;
+    cluster.start_members(&[0])?;
+    ctl.run(&["--user=root:secret", "put", "k", "after"], "")?;
+    watch.until("after").map(drop)
 }
 
 const SERVICES: usize = 1_000;

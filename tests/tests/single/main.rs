@@ -16,4 +16,5 @@ mod recipes;
 mod resumption;
 mod secrets;
 mod sockets;
+mod supervisor;
 mod tls;

@@ -177,7 +177,7 @@ impl Picture {
             self.cluster,
             self.members.len(),
             self.answered().count(),
-            leading.map_or("none".to_owned(), |seen| name(&seen.member)),
+            leading.map_or("none".to_owned(), |seen| crate::print::escaped(&name(&seen.member))),
             self.revision()
         )
     }

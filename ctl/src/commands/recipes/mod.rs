@@ -25,12 +25,14 @@ use crate::{
     cli::{Globals, recipes::Recipe},
     client::Fault,
     failure::Failure,
-    print::{Format, emit},
+    input::{BOM, content},
+    print::{Format, emit, escaped_json},
 };
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Fault::from(error).into()
+        let can_rejoin = error.can_rejoin();
+        Self::from(Fault::from(error)).retryable(can_rejoin)
     }
 }
 
@@ -105,7 +107,7 @@ impl Desk {
             Format::Json => fields.iter().cloned().collect::<Value>().to_string(),
             _ => fields.iter().filter_map(plain).collect::<Vec<_>>().join(" "),
         };
-        emit(format!("{line}\n").as_bytes())
+        emit(format!("{}\n", escaped_json(&line)).as_bytes())
     }
 }
 
@@ -140,11 +142,10 @@ fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
         || (batch.len() < MAX_BATCH && batch[0].len() < input.capacity() && input.buffer().contains(&b'\n'))
     {
         let mut line = Vec::new();
-        if input.take(MAX_BATCH_BYTES as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+        if input.take((MAX_BATCH_BYTES + BOM.len() + 2) as u64).read_until(b'\n', &mut line)? == 0 || line == BOM {
             break;
         }
-        line.pop_if(|last| *last == b'\n');
-        batch.push(line.into());
+        batch.push(Bytes::copy_from_slice(content(&line)));
     }
     Ok(batch)
 }

@@ -1,6 +1,6 @@
-//! `queue work` and `cron`: a program that is run again and again, and stopped before somebody else can run it for the same.
+//! `queue work` and `cron`, which run a program repeatedly and rejoin after an outage.
 
-use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, sync::Arc, time::Duration};
+use std::{convert::Infallible, fs::File, os::unix::fs::FileExt, process::Command, slice, time::Duration};
 
 use conclave_client::{
     Error, Schedule, Scheduler,
@@ -12,19 +12,14 @@ use super::Desk;
 use crate::{
     cli::recipes::Program,
     commands::{
-        program::{judge, supervise},
-        session::{Held, Stop},
+        program::{check_status, supervise},
+        session::{Held, Holding, Stop},
     },
     failure::Failure,
+    print::warn,
 };
 
-fn command(program: &Program) -> Command {
-    let mut command = Command::new(&program.words[0]);
-    command.args(&program.words[1..]);
-    command
-}
-
-/// None if somebody wants an end. The cluster may be away meanwhile.
+/// Retries `wait` through transient errors. Returns `None` if a signal arrives.
 pub(super) async fn next<T>(
     stop: &mut Stop,
     mut wait: impl AsyncFnMut() -> Result<T, Error>,
@@ -34,70 +29,104 @@ pub(super) async fn next<T>(
             biased;
             () = stop.asked() => return Ok(None),
             came = wait() => match came {
-                Err(error) if error.is_passing() => eprintln!("Warning: {error}"),
+                Err(error) if error.is_transient() => warn(format_args!("{error}; retrying")),
                 came => return came.map(Some),
             },
         }
     }
 }
 
+/// Runs `work` in one session after another until it has counted `count` down to 0 or a signal arrives.
+pub(super) async fn serve(
+    desk: &Desk,
+    ttl: i64,
+    count: Option<u64>,
+    mut work: impl AsyncFnMut(&mut Held, &mut Stop, &mut u64) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (mut stop, mut held) = (Stop::new()?, Held::new(&desk.session, ttl).await?);
+    let mut left = count.unwrap_or(u64::MAX);
+    let attempt = async |held: &mut Held| match work(held, &mut stop, &mut left).await {
+        Err(failure) if left == 0 => Err(failure.retryable(false)),
+        outcome => outcome,
+    };
+    let done = held.rejoining(attempt).await;
+    held.close().await;
+    done.map(drop)
+}
+
 pub(super) async fn work(desk: &Desk, queue: &Queue, retry_in: Duration, program: &Program) -> Result<(), Failure> {
-    let (mut stop, mut held) = (Stop::new()?, Held::new(&desk.session, program.ttl).await?);
-    let (mut worker, visibility) =
-        (queue.worker(held.session()), Duration::from_millis(queue.options().visibility_ms.into()));
-    for _ in 0..program.count.unwrap_or(u64::MAX) {
-        let claims = next(&mut stop, async || worker.claim(1).await).await?;
-        let Some(claim) = claims.and_then(|mut claims| claims.pop()).map(Arc::new) else { break };
-        let input = File::from(memfd_create("job", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
-        input.write_all_at(&claim.body, 0)?;
-        let mut command = command(program);
-        command.stdin(input).env("CONCLAVE_JOB_ID", claim.id());
-        command
-            .env("CONCLAVE_JOB_ATTEMPT", claim.attempt().to_string())
-            .env("CONCLAVE_JOB_TOKEN", claim.token().to_string());
-        held.term.claim = Some((Arc::clone(&claim), visibility));
-        let ended = tokio::select! {
-            ended = supervise(&mut held, command) => judge(ended?),
-            never = extend(&claim, visibility / 4) => match never {},
-        };
-        held.term.claim = None;
-        let claim = Arc::into_inner(claim).expect("the only one by now");
-        match ended {
-            Ok(()) => queue.done(&[claim]).await?,
-            Err(failure) => {
-                eprintln!("Warning: attempt {} of job {} failed: {}", claim.attempt(), claim.id(), failure.text());
-                claim.fail(failure.text(), retry_in).await?;
+    let visibility = Duration::from_millis(queue.options().visibility_ms.into());
+    serve(desk, program.ttl, program.count, async |held, stop, left| {
+        let mut worker = queue.worker(held.session());
+        while *left > 0 {
+            let claims = next(stop, async || worker.claim(1).await).await?;
+            let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
+            *left -= 1;
+            let input = File::from(memfd_create("job", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
+            input.write_all_at(&claim.body, 0)?;
+            let prepare = |command: &mut Command| {
+                command.stdin(input).env("CONCLAVE_JOB_ID", claim.id());
+                command.env("CONCLAVE_JOB_ATTEMPT", claim.attempt().to_string());
+                command.env("CONCLAVE_JOB_TOKEN", claim.token().to_string());
+            };
+            let job = Holding::Job(&claim, visibility);
+            let ended = tokio::select! {
+                ended = supervise(held, &job, &program.words, program.kill_after, prepare) => check_status(ended?),
+                never = extend(&claim, visibility / 4) => match never {},
+            };
+            match ended {
+                Ok(()) => complete(queue, &claim).await?,
+                Err(failure) => {
+                    warn(format_args!("attempt {} of job {} failed: {}", claim.attempt(), claim.id(), failure.text()));
+                    claim.fail(failure.text(), retry_in).await?;
+                }
             }
         }
+        Ok(())
+    })
+    .await
+}
+
+/// Retries while the claim lasts, because a job that is not marked as done runs again.
+async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
+    loop {
+        match queue.done(slice::from_ref(claim)).await {
+            Err(error) if error.is_transient() && claim.is_protected() => warn(format_args!("{error}; retrying")),
+            outcome => return outcome,
+        }
     }
-    held.give_back().await
 }
 
 async fn extend(claim: &Claim, every: Duration) -> Infallible {
     loop {
         tokio::time::sleep(every).await;
         if let Err(error) = claim.extend().await {
-            eprintln!("Warning: the claim of job {} was not extended: {error}", claim.id());
+            warn(format_args!("the claim of job {} was not extended: {error}", claim.id()));
         }
     }
 }
 
 pub(super) async fn cron(desk: &Desk, name: &str, schedule: Schedule, program: &Program) -> Result<(), Failure> {
-    let (mut stop, mut held) = (Stop::new()?, Held::new(&desk.session, program.ttl).await?);
-    let mut scheduler = Scheduler::join(&desk.client, held.session(), name, schedule).await?;
-    for _ in 0..program.count.unwrap_or(u64::MAX) {
-        let Some(run) = next(&mut stop, async || scheduler.next().await).await? else { break };
-        if let Some(time_s) = run.interrupted {
-            eprintln!("Warning: the run of {time_s} did not come to its end");
+    serve(desk, program.ttl, program.count, async |held, stop, left| {
+        let mut scheduler = Scheduler::join(&desk.client, held.session(), name, schedule.clone()).await?;
+        while *left > 0 {
+            let Some(run) = next(stop, async || scheduler.next().await).await? else { break };
+            *left -= 1;
+            if let Some(time_s) = run.interrupted {
+                warn(format_args!("the run of {time_s} was interrupted"));
+            }
+            let prepare = |command: &mut Command| {
+                command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
+                command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
+            };
+            let ended =
+                supervise(held, &Holding::Shard(&run.office), &program.words, program.kill_after, prepare).await?;
+            if let Err(failure) = check_status(ended) {
+                warn(format_args!("the run of {} failed: {}", run.time_s, failure.text()));
+            }
+            run.done().await?;
         }
-        let mut command = command(program);
-        command
-            .env("CONCLAVE_CRON_TIME", run.time_s.to_string())
-            .env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
-        if let Err(failure) = judge(supervise(&mut held, command).await?) {
-            eprintln!("Warning: the run of {} failed: {}", run.time_s, failure.text());
-        }
-        run.done().await?;
-    }
-    held.give_back().await
+        Ok(())
+    })
+    .await
 }

@@ -5,8 +5,12 @@ use conclave_client::{
     topic::{Record, Topic, TopicOptions},
 };
 
-use super::{Desk, bytes, each_batch, running::next, show, text};
-use crate::{cli::recipes::Topic as Command, commands::session::Held, failure::Failure};
+use super::{
+    Desk, bytes, each_batch,
+    running::{next, serve},
+    show, text,
+};
+use crate::{cli::recipes::Topic as Command, failure::Failure};
 
 const TTL_S: i64 = 10;
 
@@ -27,9 +31,7 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
             })
             .await?;
         }
-        Command::Consume { name, group, count } => {
-            consume(desk, &open(name).await?, &group, count.unwrap_or(usize::MAX)).await?
-        }
+        Command::Consume { name, group, count } => consume(desk, &open(name).await?, &group, count).await?,
         Command::Status { name, group } => {
             let topic = open(name).await?;
             let owners = match &group {
@@ -55,16 +57,26 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn consume(desk: &Desk, topic: &Topic, group: &str, mut left: usize) -> Result<(), Failure> {
-    let mut held = Held::new(&desk.session, TTL_S).await?;
-    let mut consumer = topic.consumer(held.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
-    while left > 0 {
-        let Some(batch) = next(&mut held.stop, async || consumer.poll(left.min(MAX_BATCH)).await).await? else { break };
-        for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
-            show!(desk, partition = batch.partition.number(), offset = offset, key = text(key), value = text(value))?;
+async fn consume(desk: &Desk, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
+    serve(desk, TTL_S, count, async |held, stop, left| {
+        let mut consumer =
+            topic.consumer(held.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
+        while *left > 0 {
+            let most = usize::try_from(*left).unwrap_or(MAX_BATCH).min(MAX_BATCH);
+            let Some(batch) = next(stop, async || consumer.poll(most).await).await? else { break };
+            for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
+                show!(
+                    desk,
+                    partition = batch.partition.number(),
+                    offset = offset,
+                    key = text(key),
+                    value = text(value)
+                )?;
+            }
+            *left -= batch.records.len() as u64;
+            batch.commit().await?;
         }
-        left -= batch.records.len();
-        batch.commit().await?;
-    }
-    held.give_back().await
+        Ok(())
+    })
+    .await
 }

@@ -5,7 +5,7 @@ use conclave_proto::etcdserverpb as pb;
 use serde::Serialize;
 
 use super::super::examine::{Page, Picture, Seen, Tally, Weight, findings, name};
-use crate::print::{draw, humanize, quote};
+use crate::print::{draw, escaped, humanize, quote};
 
 /// So many places where keys change are shown.
 const PREFIXES: usize = 10;
@@ -199,7 +199,7 @@ impl View {
 
     /// Sorted by the column of this number, the largest first; 0 leaves the members in their order.
     pub(super) fn text(&self, sorted: usize) -> String {
-        let leader = self.leader.as_deref().unwrap_or("none");
+        let leader = escaped(self.leader.as_deref().unwrap_or("none"));
         let leases = self.leases.map_or_else(String::new, |leases| format!(" Leases: {leases}."));
         let mut out = format!(
             "Cluster {}. Leader: {leader}. Revision: {}, {} changes/s.{leases}\n",
@@ -231,7 +231,7 @@ impl View {
             let line = |one: &Prefix| vec![quote(one.prefix.as_bytes()), one.changes.to_string()];
             out += &draw(&["KEYS UNDER", "CHANGES/s"], &prefixes.iter().map(line).collect::<Vec<_>>());
         }
-        self.wrong.iter().for_each(|wrong| out += &format!("! {wrong}\n"));
+        self.wrong.iter().for_each(|wrong| out += &format!("! {}\n", escaped(wrong)));
         out
     }
 

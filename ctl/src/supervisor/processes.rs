@@ -1,0 +1,82 @@
+//! Finds, signals and reaps descendant processes.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait},
+};
+
+/// Fields of `/proc/PID/stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    pid: i32,
+    parent: i32,
+    group: i32,
+    /// The foreground group of its terminal.
+    foreground: i32,
+}
+
+impl Stat {
+    fn read(directory: &Path) -> Option<Self> {
+        Self::parse(&fs::read(directory.join("stat")).ok()?)
+    }
+
+    fn parse(stat: &[u8]) -> Option<Self> {
+        // The name can contain any bytes, including parentheses.
+        let stat = String::from_utf8_lossy(stat);
+        let (pid, rest) = stat.split_once(" (")?;
+        let fields: Vec<_> = rest.rsplit_once(") ")?.1.split(' ').collect();
+        let field = |index: usize| fields.get(index)?.parse().ok();
+        Some(Self { pid: pid.parse().ok()?, parent: field(1)?, group: field(2)?, foreground: field(5)? })
+    }
+}
+
+pub(super) fn signal_descendants(root: Pid, signal: Signal) {
+    // The terminal sends Ctrl-C to its whole foreground group, and many programs take a second one as "abort".
+    let own = Stat::read(Path::new("/proc/self")).filter(|own| own.group == own.foreground);
+    let already_signalled = own.filter(|_| [Signal::INT, Signal::QUIT].contains(&signal)).map(|own| own.group);
+    let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
+    for stat in fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| Stat::read(&entry.path())) {
+        children.entry(stat.parent).or_default().push(stat);
+    }
+    let mut pending = children.remove(&root.as_raw_nonzero().get()).unwrap_or_default();
+    while let Some(process) = pending.pop() {
+        pending.extend(children.remove(&process.pid).unwrap_or_default());
+        if let Some(pid) = Pid::from_raw(process.pid).filter(|_| Some(process.group) != already_signalled) {
+            // It may have exited since it was listed.
+            let _ = kill_process(pid, signal);
+        }
+    }
+}
+
+/// Reaps the children that have exited, and returns whether any remain.
+pub(super) fn reap(mut exited: impl FnMut(Pid, WaitStatus)) -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) => exited(pid, status),
+            outcome => return outcome.err() != Some(Errno::CHILD),
+        }
+    }
+}
+
+/// Kills every descendant of this process, which must be a subreaper.
+pub(super) async fn kill_all() {
+    while reap(|_, _| {}) {
+        signal_descendants(getpid(), Signal::KILL);
+        tokio::time::sleep(super::POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Stat;
+
+    #[test]
+    fn a_process_cannot_hide_behind_its_name() {
+        for stat in [&b"18 (sh) S 17 16 12 0 -1 0"[..], b"18 (a) Z 1 \xff) R 17 16 12 0 -1 0"] {
+            assert_eq!(Stat::parse(stat), Some(Stat { pid: 18, parent: 17, group: 16, foreground: -1 }));
+        }
+        assert_eq!(Stat::parse(b""), None);
+    }
+}

@@ -1,0 +1,84 @@
+//! The process between `conclavectl` and its program.
+
+use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command};
+
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, setpgid},
+};
+use tokio::signal::unix::{self, SignalKind};
+
+use super::{Stop, processes};
+use crate::failure::{Failure, code};
+
+/// The first argument of a watchdog. The parent's ID, the parent's descriptor of the report file and the command line follow.
+pub(crate) const FLAG: &str = "--internal-watchdog";
+
+/// The state of the program. An exit code could not distinguish its failure from the watchdog's.
+#[derive(Clone, Copy)]
+pub(super) enum Report {
+    Running,
+    /// With the error number.
+    NotStarted(i32),
+    /// With the raw wait status.
+    Exited(i32),
+}
+
+impl Report {
+    pub(super) const BYTES: usize = 5;
+
+    fn write(self, file: &File) -> io::Result<()> {
+        let (tag, number) = match self {
+            Self::Running => (0, 0),
+            Self::NotStarted(errno) => (1, errno),
+            Self::Exited(status) => (2, status),
+        };
+        file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
+    }
+
+    pub(super) fn decode([tag, number @ ..]: [u8; Self::BYTES]) -> Option<Self> {
+        let number = i32::from_ne_bytes(number);
+        [Self::Running, Self::NotStarted(number), Self::Exited(number)].get(usize::from(tag)).copied()
+    }
+}
+
+pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
+    // The parent decides what a signal means.
+    let _signals = Stop::new()?;
+    watch(args).await.map_err(|error| Failure::new(code::ERROR, format!("cannot supervise the program: {error}")))
+}
+
+async fn watch(args: &[OsString]) -> io::Result<()> {
+    let [parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
+    let parent_lives = || *parent == *Pid::as_raw(getppid()).to_string();
+    let mut woken = unix::signal(SignalKind::child())?;
+    set_child_subreaper(Some(getpid()))?;
+    set_parent_process_death_signal(Some(Signal::CHILD))?;
+    if !parent_lives() {
+        return Ok(());
+    }
+    let report = File::options().write(true).open(format!("/proc/{}/fd/{}", parent.display(), report.display()))?;
+    let program = match Command::new(program).args(args).spawn() {
+        Ok(child) => Pid::from_child(&child),
+        Err(error) => {
+            return Report::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error())).write(&report);
+        }
+    };
+    // Survive a SIGKILL for the whole group, which misses descendants that have left it.
+    setpgid(None, None)?;
+    let mut state = Report::Running;
+    while parent_lives() {
+        let remain = processes::reap(|pid, status| {
+            if pid == program && matches!(state, Report::Running) {
+                state = Report::Exited(status.as_raw());
+            }
+        });
+        state.write(&report)?;
+        if !remain {
+            return Ok(());
+        }
+        woken.recv().await;
+    }
+    processes::kill_all().await;
+    Ok(())
+}
