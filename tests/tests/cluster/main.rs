@@ -3,6 +3,7 @@
 mod auth;
 mod backup;
 mod changing_permissions;
+mod clients;
 mod data;
 mod discovery;
 mod divergence;

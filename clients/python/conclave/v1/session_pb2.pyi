@@ -1,0 +1,54 @@
+from conclave.v1 import header_pb2 as _header_pb2
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class HoldRequest(_message.Message):
+    __slots__ = ("open", "beat", "close")
+    OPEN_FIELD_NUMBER: _ClassVar[int]
+    BEAT_FIELD_NUMBER: _ClassVar[int]
+    CLOSE_FIELD_NUMBER: _ClassVar[int]
+    open: Open
+    beat: Beat
+    close: Close
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., close: _Optional[_Union[Close, _Mapping]] = ...) -> None: ...
+
+class Open(_message.Message):
+    __slots__ = ("session", "stream", "ttl_ms", "grace_ms", "delay_ms")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    GRACE_MS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    stream: int
+    ttl_ms: int
+    grace_ms: int
+    delay_ms: int
+    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., grace_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ...) -> None: ...
+
+class Beat(_message.Message):
+    __slots__ = ("number",)
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    def __init__(self, number: _Optional[int] = ...) -> None: ...
+
+class Close(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class HoldResponse(_message.Message):
+    __slots__ = ("header", "session", "beat", "safe_ms", "ended")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    BEAT_FIELD_NUMBER: _ClassVar[int]
+    SAFE_MS_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    header: _header_pb2.ResponseHeader
+    session: int
+    beat: int
+    safe_ms: int
+    ended: bool
+    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., session: _Optional[int] = ..., beat: _Optional[int] = ..., safe_ms: _Optional[int] = ..., ended: bool = ...) -> None: ...

@@ -1,0 +1,56 @@
+#!/usr/bin/env bash
+# Maintains the Go and Python packages under clients/. Tools are installed into a user cache.
+#
+#   scripts/clients.sh generate    regenerate their code from proto/proto/conclave/v1
+#   scripts/clients.sh lint        run gofmt, go vet, ruff and mypy
+#   scripts/clients.sh build DIR   install both packages, their examples and their tests into DIR
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+# Generated Python needs a protobuf at least as new as its generator, so this is the oldest supported version.
+generator=grpcio-tools==1.71.2
+tools=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/client-tools
+go=$(scripts/setup.sh oracle)
+export CGO_ENABLED=0
+
+pip_install() {
+  mkdir -p "$tools"
+  (
+    flock 9
+    [ -x "$tools/bin/pip" ] || python3 -m venv "$tools"
+    "$tools/bin/pip" -q --disable-pip-version-check install "$@"
+  ) 9>"$tools/lock"
+}
+
+case ${1:-} in
+  generate)
+    pip_install "$generator"
+    GOBIN=$tools/bin "$go" install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11
+    GOBIN=$tools/bin "$go" install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.0
+    protoc() { PATH=$tools/bin:$PATH python -m grpc_tools.protoc -I proto/proto -I clients/python "$@" proto/proto/conclave/v1/*.proto; }
+    module=module=github.com/conclave-dev/conclave
+    protoc --go_out="$module:." --go-grpc_out="$module:."
+    protoc --python_out=clients/python --pyi_out=clients/python clients/python/conclave/_etcd.proto
+    ;;
+  lint)
+    pip_install "$generator" ruff mypy types-grpcio types-protobuf
+    "$(dirname "$go")/gofmt" -d clients/go
+    "$go" -C clients/go vet -trimpath ./...
+    cd clients/python
+    "$tools/bin/ruff" format --no-cache --check
+    "$tools/bin/ruff" check --no-cache
+    "$tools/bin/mypy" --cache-dir="$tools/mypy" conclave examples tests
+    ;;
+  build)
+    out=$(realpath "${2:?build needs a directory}")
+    "$go" -C clients/go build -trimpath -o "$out/go-holder" ./examples/holder
+    "$go" -C clients/go test -trimpath -vet=off -c -o "$out/go-tests"
+    # From a copy, because setuptools writes into the source directory.
+    cp -rT clients/python "$out/source"
+    pip_install --no-compile --target "$out/python" "$out/source"
+    ;;
+  *)
+    sed -n '2,6s/^# \{0,1\}//p' "$0" >&2
+    exit 2
+    ;;
+esac
