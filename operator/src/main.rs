@@ -2,7 +2,12 @@
 
 #![forbid(unsafe_code)]
 
-use std::{io::IsTerminal, net::SocketAddr, process::ExitCode, sync::Arc};
+use std::{
+    io::IsTerminal,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    process::ExitCode,
+    sync::Arc,
+};
 
 use clap::{Args, Parser, Subcommand};
 use conclave_operator::{
@@ -29,11 +34,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Look after clusters until told to stop (SIGTERM)
+    /// Manage clusters until SIGTERM
     Run(Run),
-    /// Show what would be done next for each cluster, and why; nothing is changed
+    /// Show the next step for each cluster without taking it
     Plan(Show),
-    /// Print the definitions of our resources, for `kubectl apply --server-side -f -`
+    /// Print the CRDs, for `kubectl apply --server-side -f -`
     Crd,
     /// Print the version
     Version,
@@ -41,13 +46,13 @@ enum Command {
 
 #[derive(Args)]
 struct Run {
-    /// Only the clusters of this namespace; all if it is left out
+    /// Manage only this namespace [default: all namespaces]
     #[arg(long, env = "CONCLAVE_NAMESPACE")]
     namespace: Option<String>,
-    /// Name of this process among several, of which one leads
+    /// Identity of this process in leader election
     #[arg(long, env = "POD_NAME", default_value_t = default_name())]
     name: String,
-    /// Where /metrics, /livez and /readyz are served
+    /// Address for /metrics, /livez and /readyz
     #[arg(long, env = "CONCLAVE_LISTEN", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
     /// Write logs as JSON, one object a line
@@ -57,12 +62,12 @@ struct Run {
 
 #[derive(Args)]
 struct Show {
-    /// Name of a ConclaveCluster; all if it is left out
+    /// Name of a ConclaveCluster [default: all]
     cluster: Option<String>,
-    /// Where it is; that of the kubeconfig if it is left out
+    /// Namespace of the cluster [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// What this command always does; for scripts that say so
+    /// Has no effect: this command never changes anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -103,16 +108,20 @@ async fn run(asked: Run) -> Done {
         log.init()
     }
     let metrics = Arc::<Metrics>::default();
-    let listener =
-        TcpListener::bind(asked.listen).await.map_err(|error| format!("cannot listen on {}: {error}", asked.listen))?;
+    let listener = listen(asked.listen).await.map_err(|error| format!("cannot listen on {}: {error}", asked.listen))?;
     tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
     let client = Client::try_default().await?;
-    let mut lease = Lease::new(&client, client.default_namespace(), "conclave-operator", &asked.name);
+    // Operators compete only with those that manage the same clusters.
+    let lease_name = asked
+        .namespace
+        .as_ref()
+        .map_or_else(|| "conclave-operator".to_owned(), |name| format!("conclave-operator-{name}"));
+    let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &asked.name);
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let stop = async move {
         tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () }
-        tracing::info!("told to stop; what has been begun is finished");
+        tracing::info!("shutting down after the current reconciliations");
     };
     let mut stop = Box::pin(stop);
     tokio::select! {
@@ -126,6 +135,16 @@ async fn run(asked: Run) -> Done {
     }
     lease.release().await;
     Ok(())
+}
+
+/// `[::]` falls back to IPv4 on a kernel without IPv6.
+async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    match TcpListener::bind(address).await {
+        Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        bound => bound,
+    }
 }
 
 async fn show(asked: Show) -> Done {
@@ -145,9 +164,7 @@ async fn show(asked: Show) -> Done {
         let is_asked = !urls.is_empty();
         let look = Look::through(urls, objects, &mut Silences::default()).await?;
         if is_asked && look.answers.clusters.is_empty() {
-            eprintln!(
-                "no Pod of {name} answers; outside of Kubernetes' network that is to be expected, and says nothing"
-            );
+            eprintln!("no Pod of {name} responds; this is expected outside the Kubernetes network");
         }
         match plan(&look.seen) {
             Plan::Act(act) => println!("{name}: {:?}\n  because {}", act.step, act.why),

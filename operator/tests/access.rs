@@ -92,10 +92,10 @@ fn users_that_are_refused() {
         let spec = json!({ "cluster": "orders", "permissions": permissions });
         ConclaveUser::new(name, serde_json::from_value(spec).unwrap()).validate_cel().unwrap_err().to_string()
     };
-    assert!(refused("root", json!([])).contains("take another name"));
+    assert!(refused("root", json!([])).contains("reserved"));
     assert!(refused("a", json!([{ "access": "Read" }])).contains("either one `key`"));
     assert!(refused("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("either one `key`"));
     let mut moved = user("a", &json!([]));
     moved.spec.cluster = "books".to_owned();
-    assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("make another one"));
+    assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));
 }

@@ -67,7 +67,7 @@ fn older_ones_that_stay_are_no_failure() {
     let pod = pod(1, "Failed", &[stored(), container("prune", 1, "Error: AccessDenied\nHint:  ask somebody\n")]);
     let done = look(&Value::Null, Some(&pod), 0).status;
     assert_eq!(done.phase, BackupPhase::Succeeded);
-    assert_eq!(done.message, "older backups stay: Error: AccessDenied Hint: ask somebody");
+    assert_eq!(done.message, "cannot prune older backups: Error: AccessDenied Hint: ask somebody");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn what_fails_is_tried_again_and_given_up() {
 
     let last = look(&noted, Some(&failed(5)), 0);
     assert_eq!((last.act, last.status.phase), (Act::DeletePod, BackupPhase::Failed));
-    assert_eq!(last.status.message, "given up after 5 attempts: Error: etcdserver: no leader");
+    assert_eq!(last.status.message, "gave up after 5 attempts: Error: etcdserver: no leader");
     let taken_away = look(&json!({ "phase": "Running", "attempts": 5 }), None, 0);
     assert_eq!((taken_away.act, taken_away.status.phase), (Act::Rest, BackupPhase::Failed));
 }

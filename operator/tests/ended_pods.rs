@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::{
-    observing::{cluster, container, stored},
+    observing::{cluster, container, objects, stored},
     situations::{LONG_AGO_S, member, pod_of, settled, silence, step, waits, with},
 };
 
@@ -43,15 +43,8 @@ fn the_phase_decides_whatever_the_containers_say() {
 #[test]
 fn a_terminal_pod_is_reported_and_not_dialled() {
     let status = json!({ "status": { "phase": "Failed", "reason": "Evicted", "podIP": "127.0.0.2" } });
-    let objects = Objects {
-        cluster: cluster(&json!({ "version": "0.4.1" })),
-        pods: vec![pod(&Start::Found { token: 1 }, &status)],
-        claims: Vec::new(),
-        secrets: Vec::new(),
-        operations: Vec::new(),
-        users: Vec::new(),
-        nodes: BTreeMap::new(),
-    };
+    let objects =
+        Objects { pods: vec![pod(&Start::Found { token: 1 }, &status)], ..objects(&json!({ "version": "0.4.1" })) };
     assert!(objects.urls().is_empty());
     let status = report(&objects.cluster, &settled(3), &objects.pods, &Plan::Settled, None, &time(5).unwrap());
     let ready = status.conditions.iter().find(|one| one.type_ == "MembersReady").unwrap();

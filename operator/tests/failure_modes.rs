@@ -55,7 +55,7 @@ fn f02_one_seed_then_one_by_one() {
         seen.status.stage = Stage::Founding { seed: Serial(1) };
         silence(seen);
     });
-    assert!(waits(&began).contains("member 1 to begin"));
+    assert!(waits(&began).contains("member 1 to bootstrap"));
     let alone = with(settled(1), |seen| seen.wanted.replicas = 5);
     assert_eq!(begins(&alone), Kind::Add { serial: Serial(2), instead_of: None });
 }
@@ -134,7 +134,7 @@ fn f07_one_ill_member_stops_nothing() {
         seen.wanted.replicas = 3;
         roster(seen).members.values_mut().for_each(|member| member.remove = Err("it is needed".to_owned()));
     });
-    assert!(waits(&needed).contains("to be well"));
+    assert!(waits(&needed).contains("to be healthy"));
 }
 
 /// Status was joined by places in lists, and the leader was somebody else.
@@ -177,18 +177,14 @@ fn f09_no_serial_and_no_disk_comes_back() {
 /// The resource was deleted by mistake, and all disks went with it.
 #[test]
 fn f10_disks_outlive_their_resource() {
-    let mut deleted = with(settled(2), |seen| {
+    let deleted = with(settled(2), |seen| {
         seen.wanted.life = Life::Deleted;
         seen.pods.clear();
     });
-    for serial in [1, 2] {
-        assert_eq!(step(&deleted), Step::KeepDisk { serial: Serial(serial) });
-        deleted.disks.get_mut(&Serial(serial)).expect("a disk").kept = true;
-    }
     assert_eq!(plan(&deleted), Plan::Settled);
     // Whoever makes the resource again is not shown an empty store.
     let again = with(nothing(3), |seen| seen.disks = deleted.disks);
-    assert_eq!(reason(&again), Reason::DisksOfBefore);
+    assert!(matches!(step(&again), Step::Note(Status { stage: Stage::Running { cluster: CLUSTER, .. }, .. })));
     let unwanted = with(settled(1), |seen| {
         (seen.wanted.life, seen.wanted.when_deleted) = (Life::Deleted, Retention::Delete);
         seen.pods.clear();
@@ -208,7 +204,7 @@ fn f11_member_then_pod_then_disk() {
     seen.wanted.replicas = 2;
     assert_eq!(step(&seen), Step::DeletePod { serial: Serial(3), force: false });
     pod_of(&mut seen, 3).state = PodState::Leaving;
-    assert!(waits(&seen).contains("the Pod of member 3 to go"), "and the disk waits with it");
+    assert!(waits(&seen).contains("the Pod of member 3 to terminate"), "and the disk waits with it");
     seen.pods.remove(&Serial(3));
     assert_eq!(step(&seen), Step::DeleteDisk { serial: Serial(3) });
     seen.wanted.when_scaled = Retention::Retain;
@@ -344,7 +340,7 @@ fn f20_who_is_restarted_stays_a_member() {
     roster(&mut seen).leader = id(2);
     assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: false });
     pod_of(&mut seen, 1).state = PodState::Leaving;
-    assert!(waits(&seen).contains("the old Pod of member 1 to go"));
+    assert!(waits(&seen).contains("the old Pod of member 1 to terminate"));
     seen.pods.remove(&Serial(1));
     member(&mut seen, 1).silent_since_s = Some(NOW_S);
     assert_eq!(step(&seen), Step::CreatePod { serial: Serial(1), mode: Mode::Resume(Some(id(1))) });
@@ -370,7 +366,7 @@ fn f21_a_lost_majority_needs_a_person() {
     // Everybody else is kept out before the new cluster begins.
     assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: false });
     pod_of(&mut seen, 1).state = PodState::Leaving;
-    assert!(waits(&seen).contains("the Pod of member 1 to go"));
+    assert!(waits(&seen).contains("the Pod of member 1 to terminate"));
     pod_of(&mut seen, 1).node_gone = true;
     assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: true });
     seen.pods.clear();
@@ -386,8 +382,9 @@ fn f21_a_lost_majority_needs_a_person() {
         assert_eq!(step(&seen), Step::KeepDisk { serial: Serial(serial) });
         seen.disks.get_mut(&Serial(serial)).expect("a disk").kept = true;
     }
-    assert_eq!(step(&seen), Step::MarkDisk { serial: Serial(2), member: MemberId(900) });
+    assert_eq!(step(&seen), Step::MarkDisk { serial: Serial(2), cluster: ClusterId(9), member: MemberId(900) });
     seen.disks.get_mut(&Serial(2)).expect("a disk").member = Some(MemberId(900));
+    seen.disks.get_mut(&Serial(2)).expect("a disk").cluster = Some(ClusterId(9));
     let Step::Note(status) = step(&seen) else { panic!("not noted") };
     let running = Stage::Running { cluster: ClusterId(9), operation: None };
     assert_eq!((status.stage, status.recovered), (running, Some(5)));
@@ -469,7 +466,7 @@ fn f28_one_at_a_time_and_the_leader_last() {
     assert_eq!(begins(&seen), Kind::Restart { serial: Serial(1), pod: stamp(1) });
     // Not before the last one has run for a while.
     pod_of(&mut seen, 3).since_s = NOW_S - 4;
-    assert!(waits(&seen).contains("all other members to be well"));
+    assert!(waits(&seen).contains("all other members to be healthy"));
     pod_of(&mut seen, 3).since_s = NOW_S - 5;
     assert_eq!(begins(&seen), Kind::Restart { serial: Serial(1), pod: stamp(1) });
     assert!(matches!(plan(&with(seen, |seen| seen.wanted.life = Life::Paused)), Plan::Wait(_)));
@@ -487,9 +484,9 @@ fn f30_who_is_slow_is_given_time() {
         })
     };
     // 300 s, and 1,024 s for a GiB.
-    assert!(waits(&joining(NOW_S - 1_323, None)).contains("to have the data"));
+    assert!(waits(&joining(NOW_S - 1_323, None)).contains("to catch up"));
     assert_eq!(begins(&joining(NOW_S - 1_324, None)), Kind::Remove { member: id(3) });
-    assert!(waits(&joining(NOW_S - 1_324, Some(NOW_S - 3_599))).contains("to have the data"));
+    assert!(waits(&joining(NOW_S - 1_324, Some(NOW_S - 3_599))).contains("to catch up"));
     assert_eq!(begins(&joining(NOW_S - 1_324, Some(NOW_S - 3_600))), Kind::Remove { member: id(3) });
 
     let silent = with(settled(3), |seen| member(seen, 2).silent_since_s = Some(NOW_S - 300));

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
+mod adoption;
 mod backups;
 mod certificates;
 mod ended_pods;
@@ -11,6 +12,8 @@ mod manifests;
 mod model;
 mod model_checker;
 mod observing;
+mod platforms;
+mod readiness;
 mod reporting;
 mod requests;
 mod resources;

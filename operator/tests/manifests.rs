@@ -11,7 +11,7 @@ use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity
 use serde::Serialize;
 use serde_json::{Value, json};
 
-fn cluster(spec: &Value) -> ConclaveCluster {
+pub(crate) fn cluster(spec: &Value) -> ConclaveCluster {
     let mut cluster = ConclaveCluster::new("orders", serde_json::from_value(spec.clone()).unwrap());
     cluster.metadata.namespace = Some("shop".to_owned());
     cluster.metadata.uid = Some("00112233-4455-6677-8899-aabbccddeeff".to_owned());
@@ -77,7 +77,7 @@ fn restoring() -> ConclaveCluster {
     cluster(&json!({ "version": "0.4.1", "bootstrap": { "restore": restore } }))
 }
 
-fn backup(place: &Value, keep: &Value) -> ConclaveBackup {
+pub(crate) fn backup(place: &Value, keep: &Value) -> ConclaveBackup {
     let spec = json!({ "cluster": "orders", "place": place, "keep": keep });
     let mut backup = ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap());
     backup.metadata.namespace = Some("shop".to_owned());

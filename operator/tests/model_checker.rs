@@ -15,7 +15,7 @@ use crate::model::{
 };
 
 const NO_FAULTS: Faults =
-    Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, delays: 0, wipes: 0, losses: 0 };
+    Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, lost_statuses: 0, delays: 0, wipes: 0, losses: 0 };
 
 /// What is asked for, one after the other, and what is special about it.
 fn stories() -> Vec<(&'static str, Scenario)> {
@@ -100,6 +100,11 @@ fn a_member_is_away_for_long() {
 #[test]
 fn a_pod_is_evicted_at_any_stage() {
     all_hold(Faults { evictions: 1, ..NO_FAULTS });
+}
+
+#[test]
+fn the_status_is_lost_during_any_change() {
+    all_hold(Faults { lost_statuses: 1, ..NO_FAULTS });
 }
 
 /// Covers the seed, the only member, and all members of three.

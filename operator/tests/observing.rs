@@ -36,6 +36,12 @@ pub(crate) fn stored<T: Serialize + DeserializeOwned>(object: &T, change: &Value
     serde_json::from_value(stored).unwrap()
 }
 
+/// A cluster that has no other objects yet.
+pub(crate) fn objects(spec: &Value) -> Objects {
+    let (pods, claims, secrets, operations, users, nodes) = Default::default();
+    Objects { cluster: stored(&cluster(spec), &json!({})), pods, claims, secrets, operations, users, nodes }
+}
+
 fn merge(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -282,7 +288,7 @@ fn what_is_told_of_it() {
         (json!({ "compact": {} }), Phase::Running, "before revision 1000", Some(1_000)),
         (json!({ "compact": { "revision": 9 } }), Phase::Running, "before revision 9", Some(9)),
         (json!({ "restart": { "member": "books-1" } }), Phase::Rejected, "no such Pod", None),
-        (json!({ "replace": { "member": "books-1" } }), Phase::Rejected, "called like their Pods", None),
+        (json!({ "replace": { "member": "books-1" } }), Phase::Rejected, "name of its Pod", None),
         (json!({ "moveLeader": { "to": "orders-9" } }), Phase::Rejected, "does not belong", None),
     ] {
         let objects = asked(&task, "1970-01-12T13:46:00Z", &Value::Null);

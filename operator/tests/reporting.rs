@@ -116,7 +116,7 @@ fn why_pods_do_not_run() {
         let status = report(&resource(), &settled(3), &pods, &Plan::Settled, None, &at(5));
         let ready = condition(&status, "MembersReady");
         assert_eq!(ready.status == "True", trouble.is_none());
-        assert_eq!(ready.message, trouble.unwrap_or("no Pod is kept from running"));
+        assert_eq!(ready.message, trouble.unwrap_or("no Pod is failing"));
     }
 }
 
@@ -142,12 +142,7 @@ fn a_backup_that_cannot_be_restored() {
 fn how_certificates_stand() {
     for (standing, status, reason, message) in [
         (Ok(Standing::Valid { until_s: 86_400 }), "True", "Valid", "until 1970-01-02T00:00:00Z"),
-        (
-            Ok(Standing::Rotating("member 1".to_owned())),
-            "True",
-            "Rotating",
-            "another authority takes over; waiting for member 1",
-        ),
+        (Ok(Standing::Rotating("member 1".to_owned())), "True", "Rotating", "rotating the CA; waiting for member 1"),
         (Err("there is no Secret".to_owned()), "False", "Unusable", "there is no Secret"),
     ] {
         let said = certificates(&resource(), &standing, &at(5));

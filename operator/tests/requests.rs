@@ -32,10 +32,10 @@ fn what_is_refused() {
     let emptied = with(settled(3), |seen| pod_of(seen, 2).state = PodState::Refused);
     for (seen, request, why) in [
         (&settled(3), Request::Lead(Serial(9)), "does not belong to the cluster"),
-        (&silent, Request::Lead(Serial(2)), "silent"),
-        (&learner, Request::Lead(Serial(3)), "no vote"),
+        (&silent, Request::Lead(Serial(2)), "unreachable"),
+        (&learner, Request::Lead(Serial(3)), "still a learner"),
         (&settled(3), Request::Replace(Serial(9)), "does not belong to the cluster"),
-        (&learner, Request::Replace(Serial(3)), "no vote"),
+        (&learner, Request::Replace(Serial(3)), "still a learner"),
         (&settled(3), restart(&[]), "no such Pod"),
         (&emptied, restart(&[2]), "replace it"),
         (&settled(3), Request::Compact(1_001), "the newest revision is 1000"),
@@ -116,7 +116,7 @@ fn a_member_is_replaced() {
     let untried = with(seen.clone(), |seen| {
         (seen.wanted.template, seen.wanted.rollout) = (2, Rollout::Held("a person says so".to_owned()));
     });
-    assert!(waits(&untried).contains("to be well"));
+    assert!(waits(&untried).contains("to be healthy"));
     roster(&mut seen).members.remove(&id(2));
     assert_eq!(answer(&seen, &request, true), Answer::Done);
 }

@@ -40,24 +40,24 @@ fn new_clusters() {
         (json!({ "version": "0.4.1", "replicas": 1 }), None),
         (json!({ "version": "0.4.1", "replicas": 4 }), Some("must be odd")),
         (json!({ "version": "0.4.1", "storage": { "size": "1Gi" } }), None),
-        (json!({ "version": "0.4.1", "storage": { "size": "900Mi" } }), Some("1Gi at least")),
+        (json!({ "version": "0.4.1", "storage": { "size": "900Mi" } }), Some("at least 1Gi")),
         (json!({ "version": "0.4.1", "server": { "electionMs": 500 } }), None),
         (json!({ "version": "0.4.1", "server": { "electionMs": 499 } }), Some("five heartbeats")),
         (json!({ "version": "0.4.1", "server": { "heartbeatMs": 200, "electionMs": 900 } }), Some("five heartbeats")),
         (json!({ "version": "0.4.1", "tls": { "mode": "Disabled" } }), None),
         (json!({ "version": "0.4.1", "auth": "Enabled" }), None),
-        (json!({ "version": "0.4.1", "auth": "Enabled", "tls": { "mode": "Disabled" } }), Some("nobody to be known")),
+        (json!({ "version": "0.4.1", "auth": "Enabled", "tls": { "mode": "Disabled" } }), Some("requires TLS")),
         (json!({ "version": "0.4.1", "auth": "Disabled", "tls": { "mode": "Disabled" } }), None),
         (json!({ "version": "0.4.1", "tls": { "hosts": ["etcd.example.com"] } }), None),
-        (json!({ "version": "0.4.1", "tls": { "mode": "Disabled", "hosts": ["a"] } }), Some("has to be Auto")),
+        (json!({ "version": "0.4.1", "tls": { "mode": "Disabled", "hosts": ["a"] } }), Some("requires the mode Auto")),
         (
             json!({ "version": "0.4.1", "tls": { "mode": "Secrets", "secrets": { "members": "a", "client": "b" } } }),
             None,
         ),
-        (json!({ "version": "0.4.1", "tls": { "mode": "Secrets" } }), Some("secrets are named")),
+        (json!({ "version": "0.4.1", "tls": { "mode": "Secrets" } }), Some("if and only if")),
         (
             json!({ "version": "0.4.1", "tls": { "secrets": { "members": "a", "client": "b" } } }),
-            Some("secrets are named"),
+            Some("if and only if"),
         ),
     ] {
         assert_said(said("a", &spec, None).as_deref(), refused, &spec.to_string());
@@ -92,15 +92,15 @@ fn changes() {
         (version("0.4.1"), version("1.4.1"), Some("one minor version at a time")),
         (json!({ "version": "0.4.1", "replicas": 1 }), json!({ "version": "0.4.1", "replicas": 5 }), None),
         (of_backup("a"), of_backup("a"), None),
-        (of_backup("a"), of_backup("b"), Some("begins once")),
-        (of_backup("a"), version("0.4.1"), Some("begins once")),
-        (version("0.4.1"), of_backup("a"), Some("begins once")),
+        (of_backup("a"), of_backup("b"), Some("bootstrap is immutable")),
+        (of_backup("a"), version("0.4.1"), Some("bootstrap is immutable")),
+        (version("0.4.1"), of_backup("a"), Some("bootstrap is immutable")),
         (version("0.4.1"), tls(json!({ "mode": "Auto", "hosts": ["etcd.example.com"] })), None),
-        (version("0.4.1"), tls(json!({ "mode": "Disabled" })), Some("do not hear each other")),
-        (tls(json!({ "mode": "Disabled" })), version("0.4.1"), Some("do not hear each other")),
-        (version("0.4.1"), shown("a"), Some("do not hear each other")),
+        (version("0.4.1"), tls(json!({ "mode": "Disabled" })), Some("names are immutable")),
+        (tls(json!({ "mode": "Disabled" })), version("0.4.1"), Some("names are immutable")),
+        (version("0.4.1"), shown("a"), Some("names are immutable")),
         (shown("a"), shown("a"), None),
-        (shown("a"), shown("c"), Some("do not hear each other")),
+        (shown("a"), shown("c"), Some("names are immutable")),
     ] {
         assert_said(said("a", &now, Some(&before)).as_deref(), refused, &format!("{before} to {now}"));
     }
@@ -201,7 +201,7 @@ fn operations() {
     let mut other = operation(true);
     other.spec.cluster = "books".to_owned();
     let changed = other.validate_cel_update(&operation(true)).err().map(|errors| errors.to_string());
-    assert_said(changed.as_deref(), Some("never changed"), "a change");
+    assert_said(changed.as_deref(), Some("immutable"), "a change");
 }
 
 #[test]
@@ -232,9 +232,9 @@ fn places_of_backups() {
     for (place, refused) in [
         (json!({ "claim": "backups" }), None),
         (json!({ "url": "s3://bucket/prod", "credentials": "bucket", "authority": "ca.crt" }), None),
-        (json!({}), Some("name one of them")),
-        (json!({ "url": "s3://bucket", "claim": "backups" }), Some("name one of them")),
-        (json!({ "claim": "backups", "endpoint": "http://minio:9000" }), Some("the store in `url`")),
+        (json!({}), Some("exactly one of")),
+        (json!({ "url": "s3://bucket", "claim": "backups" }), Some("exactly one of")),
+        (json!({ "claim": "backups", "endpoint": "http://minio:9000" }), Some("requires `url`")),
         (json!({ "url": "s3://bucket", "authority": "ca.crt" }), Some("a key of the Secret")),
     ] {
         let spec = json!({ "cluster": "orders", "place": place });
@@ -252,9 +252,9 @@ fn backups_are_never_changed() {
     };
     let said = |backup: &ConclaveBackup| backup.validate_cel().err().map(|errors| errors.to_string());
     assert_said(said(&backup(Value::Null)).as_deref(), None, "all are kept");
-    assert_said(said(&backup(json!({}))).as_deref(), Some("say how many stay"), "a rule that is none");
+    assert_said(said(&backup(json!({}))).as_deref(), Some("or both"), "a rule that is none");
     let changed = backup(json!({ "last": 1 })).validate_cel_update(&backup(Value::Null));
-    assert_said(changed.err().map(|errors| errors.to_string()).as_deref(), Some("never changed"), "a change");
+    assert_said(changed.err().map(|errors| errors.to_string()).as_deref(), Some("immutable"), "a change");
 }
 
 /// The chart carries them as a file, for helm cannot ask the operator.

@@ -37,37 +37,47 @@ spec:
         description: Auto-generated derived type for ClusterSpec via `CustomResource`
         properties:
           spec:
-            description: A cluster of Conclave.
+            description: Desired state of a Conclave cluster.
             properties:
               auth:
-                description: Whether clients may do only what a `ConclaveUser` permits.
+                description: Whether clients are limited to the permissions of their `ConclaveUser`.
                 enum:
                 - Enabled
                 - Disabled
                 - Unmanaged
                 type: string
               bootstrap:
-                description: "What the cluster begins with. None: with nothing."
+                description: >-
+                  Initial data. If unset, the cluster starts empty. Ignored when the disks of an
+                  earlier cluster of this name exist.
                 nullable: true
                 properties:
                   restore:
                     description: >-
-                      The state of another cluster. Revisions become 1,000,000,000 higher, so that
-                      none means something else than before.
+                      Starts from stored data. Revisions increase by 1,000,000,000, so that none is
+                      reused.
                     properties:
                       backup:
-                        description: "The name under which it is stored there. None: the newest good one."
+                        description: Name of the stored backup. Defaults to the newest valid one.
                         maxLength: 63
                         nullable: true
                         pattern: ^conclave-[0-9]{8}T[0-9]{6}Z-[0-9]{19}-[0-9a-f]{16}$
                         type: string
+                      clusterId:
+                        description: >-
+                          ID of the cluster to restore, from its `status.clusterId`. Needed if the
+                          location holds backups of more than one cluster.
+                        maxLength: 16
+                        nullable: true
+                        pattern: ^[0-9a-f]{1,16}$
+                        type: string
                       place:
-                        description: A bucket, or a disk of this namespace.
+                        description: "A backup location: a bucket, or a volume in this namespace."
                         properties:
                           authority:
                             description: >-
-                              Key of the Secret that holds the certificates (PEM) by which that store is
-                              trusted.
+                              Key in the `credentials` Secret that holds the object store's CA certificates
+                              (PEM).
                             maxLength: 253
                             nullable: true
                             pattern: ^[A-Za-z0-9._-]+$
@@ -79,38 +89,85 @@ spec:
                             nullable: true
                             type: string
                           credentials:
-                            description: |-
-                              Name of a Secret. Each of its keys is a variable of the environment, as `AWS_ACCESS_KEY_ID`, and a file in
-                              `/run/credentials`.
+                            description: >-
+                              Name of a Secret. Each key becomes an environment variable, such as
+                              `AWS_ACCESS_KEY_ID`, and a file in `/run/credentials`.
                             maxLength: 253
                             minLength: 1
                             nullable: true
                             type: string
+                          encryptionKeySecret:
+                            description: >-
+                              Encryption keys, one per line, each 32 random bytes in base64. The first key
+                              encrypts; any of them decrypts.
+                            nullable: true
+                            properties:
+                              key:
+                                description: Key within the Secret.
+                                maxLength: 253
+                                pattern: ^[A-Za-z0-9._-]+$
+                                type: string
+                              name:
+                                description: Name of the Secret.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                            required:
+                            - key
+                            - name
+                            type: object
                           endpoint:
-                            description: Of a store that is not a cloud's own, as `https://minio.shop.svc:9000`.
+                            description: URL of a self-hosted object store, such as `https://minio.shop.svc:9000`.
                             maxLength: 500
                             nullable: true
                             pattern: ^https?://[A-Za-z0-9._:/\[\]-]+$
                             type: string
                           url:
-                            description: As `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+                            description: "Bucket URL: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`."
                             maxLength: 500
                             nullable: true
                             pattern: ^(s3|gs|az)://[A-Za-z0-9._/-]+$
                             type: string
                         type: object
                         x-kubernetes-validations:
-                        - message: "backups lie at a `url` or on the disk of a `claim`: name one of them"
+                        - message: set exactly one of `url` and `claim`
                           rule: has(self.url) != has(self.claim)
                         - fieldPath: .endpoint
-                          message: the endpoint is that of the store in `url`
+                          message: "`endpoint` requires `url`"
                           rule: "!has(self.endpoint) || has(self.url)"
                         - fieldPath: .authority
-                          message: the authority is a key of the Secret that `credentials` names
+                          message: "`authority` requires `credentials`, because it names a key of the Secret"
                           rule: "!has(self.authority) || has(self.credentials)"
+                      snapshot:
+                        description: >-
+                          Name of a file from `etcdctl snapshot save` in this location, to restore
+                          instead of a backup.
+                        maxLength: 500
+                        nullable: true
+                        pattern: ^[A-Za-z0-9_][A-Za-z0-9._:+=-]*$
+                        type: string
+                      toRevision:
+                        description: Restores exactly the writes up to this revision. Needs a continuous backup.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                      toTime:
+                        description: >-
+                          Restores exactly the writes up to this RFC 3339 time, such as
+                          `2026-12-24T17:29:59Z`. Needs a continuous backup.
+                        maxLength: 40
+                        nullable: true
+                        pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:]{8}(\.[0-9]+)?(Z|[+-][0-9:]{5})$
+                        type: string
                     required:
                     - place
                     type: object
+                    x-kubernetes-validations:
+                    - message: set at most one of `toRevision` and `toTime`
+                      rule: "!has(self.toRevision) || !has(self.toTime)"
+                    - message: "`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision` or `toTime`"
+                      rule: "!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime))"
                 required:
                 - restore
                 type: object
@@ -118,10 +175,10 @@ spec:
                 description: Stops all Pods and keeps the disks.
                 type: boolean
               image:
-                description: Where the image comes from; its tag is the version.
+                description: The container image. Its tag is `version`.
                 properties:
                   digest:
-                    description: As `sha256:…`; it counts instead of the tag.
+                    description: Image digest (`sha256:…`). Overrides the tag.
                     nullable: true
                     pattern: ^sha256:[0-9a-f]{64}$
                     type: string
@@ -146,15 +203,15 @@ spec:
                     maxItems: 16
                     type: array
                   repository:
-                    description: "Without a tag. Empty: that of the release."
+                    description: Repository without a tag. Defaults to the project's repository.
                     maxLength: 255
                     type: string
                 type: object
               paused:
-                description: Nothing is touched as long as this is true.
+                description: Stops the operator from changing the cluster.
                 type: boolean
               pod:
-                description: What people may say of the Pods.
+                description: Settings for member Pods.
                 properties:
                   affinity:
                     description: Affinity is a group of affinity scheduling rules.
@@ -998,6 +1055,88 @@ spec:
                     additionalProperties:
                       type: string
                     type: object
+                  env:
+                    description: Extra environment variables for the server container.
+                    items:
+                      description: EnvVar represents an environment variable present in a Container.
+                      properties:
+                        name:
+                          description: Name of the environment variable. Must be a C_IDENTIFIER.
+                          type: string
+                        value:
+                          description: "Variable references $(VAR_NAME) are expanded using the previously defined environment variables in the container and any service environment variables. If a variable cannot be resolved, the reference in the input string will be unchanged. Double $$ are reduced to a single $, which allows for escaping the $(VAR_NAME) syntax: i.e. \"$$(VAR_NAME)\" will produce the string literal \"$(VAR_NAME)\". Escaped references will never be expanded, regardless of whether the variable exists or not. Defaults to \"\"."
+                          type: string
+                        valueFrom:
+                          description: >-
+                            Source for the environment variable's value. Cannot be used if value is not
+                            empty.
+                          properties:
+                            configMapKeyRef:
+                              description: Selects a key of a ConfigMap.
+                              properties:
+                                key:
+                                  description: The key to select.
+                                  type: string
+                                name:
+                                  description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                  type: string
+                                optional:
+                                  description: Specify whether the ConfigMap or its key must be defined
+                                  type: boolean
+                              required:
+                              - key
+                              - name
+                              type: object
+                            fieldRef:
+                              description: "Selects a field of the pod: supports metadata.name, metadata.namespace, `metadata.labels['<KEY>']`, `metadata.annotations['<KEY>']`, spec.nodeName, spec.serviceAccountName, status.hostIP, status.podIP, status.podIPs."
+                              properties:
+                                apiVersion:
+                                  description: Version of the schema the FieldPath is written in terms of, defaults to "v1".
+                                  type: string
+                                fieldPath:
+                                  description: Path of the field to select in the specified API version.
+                                  type: string
+                              required:
+                              - fieldPath
+                              type: object
+                            resourceFieldRef:
+                              description: "Selects a resource of the container: only resources limits and requests (limits.cpu, limits.memory, limits.ephemeral-storage, requests.cpu, requests.memory and requests.ephemeral-storage) are currently supported."
+                              properties:
+                                containerName:
+                                  description: "Container name: required for volumes, optional for env vars"
+                                  type: string
+                                divisor:
+                                  description: Specifies the output format of the exposed resources, defaults to "1"
+                                  nullable: true
+                                  x-kubernetes-int-or-string: true
+                                resource:
+                                  description: "Required: resource to select"
+                                  type: string
+                              required:
+                              - resource
+                              type: object
+                            secretKeyRef:
+                              description: Selects a key of a secret in the pod's namespace
+                              properties:
+                                key:
+                                  description: The key of the secret to select from.  Must be a valid secret key.
+                                  type: string
+                                name:
+                                  description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                  type: string
+                                optional:
+                                  description: Specify whether the Secret or its key must be defined
+                                  type: boolean
+                              required:
+                              - key
+                              - name
+                              type: object
+                          type: object
+                      required:
+                      - name
+                      type: object
+                    maxItems: 64
+                    type: array
                   labels:
                     additionalProperties:
                       type: string
@@ -1010,7 +1149,9 @@ spec:
                     nullable: true
                     type: string
                   resources:
-                    description: ResourceRequirements describes the compute resource requirements.
+                    description: >-
+                      CPU and memory of the server. Defaults to requests of 100m and 128Mi; `{}`
+                      requests nothing.
                     nullable: true
                     properties:
                       claims:
@@ -1125,9 +1266,211 @@ spec:
                         description: "Requests describes the minimum amount of compute resources required. If Requests is omitted for a container, it defaults to Limits if that is explicitly specified, otherwise to an implementation-defined value. Requests cannot exceed Limits. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
                         type: object
                     type: object
+                  securityContext:
+                    description: |-
+                      Security context of member and backup Pods. If unset, they run as user and group 65532, except on OpenShift. If set, only
+                      the IDs given here are used. `runAsNonRoot` and the seccomp profile keep their restricted defaults unless overridden.
+                    nullable: true
+                    properties:
+                      appArmorProfile:
+                        description: >-
+                          appArmorProfile is the AppArmor options to use by the containers in this pod.
+                          Note that this field cannot be set when spec.os.name is windows.
+                        properties:
+                          localhostProfile:
+                            description: >-
+                              localhostProfile indicates a profile loaded on the node that should be used.
+                              The profile must be preconfigured on the node to work. Must match the loaded name
+                              of the profile. Must be set if and only if type is "Localhost".
+                            type: string
+                          type:
+                            description: |-
+                              type indicates which kind of AppArmor profile will be applied. Valid options are:
+                                Localhost - a profile pre-loaded on the node.
+                                RuntimeDefault - the container runtime's default profile.
+                                Unconfined - no AppArmor enforcement.
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      fsGroup:
+                        description: |-
+                          A special supplemental group that applies to all containers in a pod. Some volume types allow the Kubelet to change the ownership of that volume to be owned by the pod:
+
+                          1. The owning GID will be the FSGroup 2. The setgid bit is set (new files created in the volume will be owned by FSGroup) 3. The permission bits are OR'd with rw-rw----.
+
+                          If unset, the Kubelet will not modify the ownership and permissions of any volume. Note that this field cannot be set when spec.os.name is windows.
+                        format: int64
+                        type: integer
+                      fsGroupChangePolicy:
+                        description: "fsGroupChangePolicy defines behavior of changing ownership and permission of the volume before being exposed inside Pod. This field will only apply to volume types which support fsGroup based ownership(and permissions). It will have no effect on ephemeral volume types such as: secret, configmaps and emptydir. Valid values are \"OnRootMismatch\" and \"Always\". If not specified, \"Always\" is used. Note that this field cannot be set when spec.os.name is windows."
+                        type: string
+                      runAsGroup:
+                        description: >-
+                          The GID to run the entrypoint of the container process. Uses runtime default if
+                          unset. May also be set in SecurityContext.  If set in both SecurityContext and
+                          PodSecurityContext, the value specified in SecurityContext takes precedence for
+                          that container. Note that this field cannot be set when spec.os.name is windows.
+                        format: int64
+                        type: integer
+                      runAsNonRoot:
+                        description: >-
+                          Indicates that the container must run as a non-root user. If true, the Kubelet
+                          will validate the image at runtime to ensure that it does not run as UID 0 (root)
+                          and fail to start the container if it does. If unset or false, no such
+                          validation will be performed. May also be set in SecurityContext.  If set in both
+                          SecurityContext and PodSecurityContext, the value specified in SecurityContext takes
+                          precedence.
+                        type: boolean
+                      runAsUser:
+                        description: >-
+                          The UID to run the entrypoint of the container process. Defaults to user
+                          specified in image metadata if unspecified. May also be set in SecurityContext.  If set
+                          in both SecurityContext and PodSecurityContext, the value specified in
+                          SecurityContext takes precedence for that container. Note that this field cannot be set
+                          when spec.os.name is windows.
+                        format: int64
+                        type: integer
+                      seLinuxChangePolicy:
+                        description: |-
+                          seLinuxChangePolicy defines how the container's SELinux label is applied to all volumes used by the Pod. It has no effect on nodes that do not support SELinux or to volumes does not support SELinux. Valid values are "MountOption" and "Recursive".
+
+                          "Recursive" means relabeling of all files on all Pod volumes by the container runtime. This may be slow for large volumes, but allows mixing privileged and unprivileged Pods sharing the same volume on the same node.
+
+                          "MountOption" mounts all eligible Pod volumes with `-o context` mount option. This requires all Pods that share the same volume to use the same SELinux label. It is not possible to share the same volume among privileged and unprivileged Pods. Eligible volumes are in-tree FibreChannel and iSCSI volumes, and all CSI volumes whose CSI driver announces SELinux support by setting spec.seLinuxMount: true in their CSIDriver instance. Other volumes are always re-labelled recursively. "MountOption" value is allowed only when SELinuxMount feature gate is enabled.
+
+                          If not specified and SELinuxMount feature gate is enabled, "MountOption" is used. If not specified and SELinuxMount feature gate is disabled, "MountOption" is used for ReadWriteOncePod volumes and "Recursive" for all other volumes.
+
+                          This field affects only Pods that have SELinux label set, either in PodSecurityContext or in SecurityContext of all containers.
+
+                          All Pods that use the same volume should use the same seLinuxChangePolicy, otherwise some pods can get stuck in ContainerCreating state. Note that this field cannot be set when spec.os.name is windows.
+                        type: string
+                      seLinuxOptions:
+                        description: >-
+                          The SELinux context to be applied to all containers. If unspecified, the
+                          container runtime will allocate a random SELinux context for each container.  May also
+                          be set in SecurityContext.  If set in both SecurityContext and
+                          PodSecurityContext, the value specified in SecurityContext takes precedence for that container.
+                          Note that this field cannot be set when spec.os.name is windows.
+                        properties:
+                          level:
+                            description: Level is SELinux level label that applies to the container.
+                            type: string
+                          role:
+                            description: Role is a SELinux role label that applies to the container.
+                            type: string
+                          type:
+                            description: Type is a SELinux type label that applies to the container.
+                            type: string
+                          user:
+                            description: User is a SELinux user label that applies to the container.
+                            type: string
+                        type: object
+                      seccompProfile:
+                        description: >-
+                          The seccomp options to use by the containers in this pod. Note that this field
+                          cannot be set when spec.os.name is windows.
+                        properties:
+                          localhostProfile:
+                            description: >-
+                              localhostProfile indicates a profile defined in a file on the node should be
+                              used. The profile must be preconfigured on the node to work. Must be a descending
+                              path, relative to the kubelet's configured seccomp profile location. Must be set
+                              if type is "Localhost". Must NOT be set for any other type.
+                            type: string
+                          type:
+                            description: |-
+                              type indicates which kind of seccomp profile will be applied. Valid options are:
+
+                              Localhost - a profile defined in a file on the node should be used. RuntimeDefault - the container runtime default profile should be used. Unconfined - no profile should be applied.
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      supplementalGroups:
+                        description: >-
+                          A list of groups applied to the first process run in each container, in
+                          addition to the container's primary GID and fsGroup (if specified).  If the
+                          SupplementalGroupsPolicy feature is enabled, the supplementalGroupsPolicy field determines
+                          whether these are in addition to or instead of any group memberships defined in the
+                          container image. If unspecified, no additional groups are added, though group
+                          memberships defined in the container image may still be used, depending on the
+                          supplementalGroupsPolicy field. Note that this field cannot be set when spec.os.name
+                          is windows.
+                        items:
+                          format: int64
+                          type: integer
+                        type: array
+                      supplementalGroupsPolicy:
+                        description: >-
+                          Defines how supplemental groups of the first container processes are
+                          calculated. Valid values are "Merge" and "Strict". If not specified, "Merge" is used.
+                          (Alpha) Using the field requires the SupplementalGroupsPolicy feature gate to be
+                          enabled and the container runtime must implement support for this feature. Note that
+                          this field cannot be set when spec.os.name is windows.
+                        type: string
+                      sysctls:
+                        description: >-
+                          Sysctls hold a list of namespaced sysctls used for the pod. Pods with
+                          unsupported sysctls (by the container runtime) might fail to launch. Note that this field
+                          cannot be set when spec.os.name is windows.
+                        items:
+                          description: Sysctl defines a kernel parameter to be set
+                          properties:
+                            name:
+                              description: Name of a property to set
+                              type: string
+                            value:
+                              description: Value of a property to set
+                              type: string
+                          required:
+                          - name
+                          - value
+                          type: object
+                        type: array
+                      windowsOptions:
+                        description: >-
+                          The Windows specific settings applied to all containers. If unspecified, the
+                          options within a container's SecurityContext will be used. If set in both
+                          SecurityContext and PodSecurityContext, the value specified in SecurityContext takes
+                          precedence. Note that this field cannot be set when spec.os.name is linux.
+                        properties:
+                          gmsaCredentialSpec:
+                            description: >-
+                              GMSACredentialSpec is where the GMSA admission webhook
+                              (https://github.com/kubernetes-sigs/windows-gmsa) inlines the contents of the GMSA credential spec named
+                              by the GMSACredentialSpecName field.
+                            type: string
+                          gmsaCredentialSpecName:
+                            description: GMSACredentialSpecName is the name of the GMSA credential spec to use.
+                            type: string
+                          hostProcess:
+                            description: >-
+                              HostProcess determines if a container should be run as a 'Host Process'
+                              container. All of a Pod's containers must have the same effective HostProcess value (it
+                              is not allowed to have a mix of HostProcess containers and non-HostProcess
+                              containers). In addition, if HostProcess is true then HostNetwork must also be set to
+                              true.
+                            type: boolean
+                          runAsUserName:
+                            description: >-
+                              The UserName in Windows to run the entrypoint of the container process.
+                              Defaults to the user specified in image metadata if unspecified. May also be set in
+                              PodSecurityContext. If set in both SecurityContext and PodSecurityContext, the value
+                              specified in SecurityContext takes precedence.
+                            type: string
+                        type: object
+                    type: object
                   serviceAccountName:
                     nullable: true
                     type: string
+                  sidecars:
+                    description: Extra containers that run beside the server, as in a Pod.
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 32
+                    type: array
                   tolerations:
                     items:
                       description: >-
@@ -1167,7 +1510,7 @@ spec:
                       type: object
                     type: array
                   topologySpreadConstraints:
-                    description: "None: spread over zones and nodes as well as there are some."
+                    description: Defaults to a best-effort spread over zones and nodes.
                     items:
                       description: >-
                         TopologySpreadConstraint specifies how to spread matching pods among the given
@@ -1275,17 +1618,84 @@ spec:
                       type: object
                     nullable: true
                     type: array
+                  volumeMounts:
+                    description: Extra volume mounts for the server container.
+                    items:
+                      description: VolumeMount describes a mounting of a Volume within a container.
+                      properties:
+                        mountPath:
+                          description: >-
+                            Path within the container at which the volume should be mounted.  Must not
+                            contain ':'.
+                          type: string
+                        mountPropagation:
+                          description: >-
+                            mountPropagation determines how mounts are propagated from the host to
+                            container and the other way around. When not set, MountPropagationNone is used. This
+                            field is beta in 1.10. When RecursiveReadOnly is set to IfPossible or to Enabled,
+                            MountPropagation must be None or unspecified (which defaults to None).
+                          type: string
+                        name:
+                          description: This must match the Name of a Volume.
+                          type: string
+                        readOnly:
+                          description: >-
+                            Mounted read-only if true, read-write otherwise (false or unspecified).
+                            Defaults to false.
+                          type: boolean
+                        recursiveReadOnly:
+                          description: |-
+                            RecursiveReadOnly specifies whether read-only mounts should be handled recursively.
+
+                            If ReadOnly is false, this field has no meaning and must be unspecified.
+
+                            If ReadOnly is true, and this field is set to Disabled, the mount is not made recursively read-only.  If this field is set to IfPossible, the mount is made recursively read-only, if it is supported by the container runtime.  If this field is set to Enabled, the mount is made recursively read-only if it is supported by the container runtime, otherwise the pod will not be started and an error will be generated to indicate the reason.
+
+                            If this field is set to IfPossible or Enabled, MountPropagation must be set to None (or be unspecified, which defaults to None).
+
+                            If this field is not specified, it is treated as an equivalent of Disabled.
+                          type: string
+                        subPath:
+                          description: >-
+                            Path within the volume from which the container's volume should be mounted.
+                            Defaults to "" (volume's root).
+                          type: string
+                        subPathExpr:
+                          description: >-
+                            Expanded path within the volume from which the container's volume should be
+                            mounted. Behaves similarly to SubPath but environment variable references
+                            $(VAR_NAME) are expanded using the container's environment. Defaults to "" (volume's root).
+                            SubPathExpr and SubPath are mutually exclusive.
+                          type: string
+                      required:
+                      - mountPath
+                      - name
+                      type: object
+                    type: array
+                  volumes:
+                    description: >-
+                      Extra volumes, as in a Pod. The names `data`, `tmp` and `certificates` are
+                      taken.
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 32
+                    type: array
                 type: object
+                x-kubernetes-validations:
+                - fieldPath: .env
+                  message: ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead
+                  rule: "!has(self.env) || self.env.all(e, !e.name.startsWith('ETCD_') && !e.name.startsWith('CONCLAVE_'))"
               repair:
-                description: What is done about members that are lost.
+                description: How lost members are handled.
                 properties:
                   replace:
                     default: true
-                    description: Another member takes the place of one that is lost.
+                    description: Replace a lost member with a new one.
                     type: boolean
                   silentSeconds:
                     default: 300
-                    description: Who is silent for so long is lost.
+                    description: Seconds that a member may be unreachable before the operator treats it as lost.
                     format: int32
                     maximum: 86400.0
                     minimum: 120.0
@@ -1293,44 +1703,78 @@ spec:
                 type: object
               replicas:
                 default: 3
-                description: "Members that vote: 1 for trying things out, 3 to lose one, 5 to lose two."
+                description: "Number of voting members: 1 for testing, 3 to tolerate one failure, 5 to tolerate two."
                 format: int32
                 maximum: 9.0
                 minimum: 1.0
                 type: integer
+              rootPasswordSecret:
+                description: >-
+                  Password of the user `root`. The Secret needs the label `conclave.dev/cluster`
+                  with the name of the cluster.
+                nullable: true
+                properties:
+                  key:
+                    description: Key within the Secret.
+                    maxLength: 253
+                    pattern: ^[A-Za-z0-9._-]+$
+                    type: string
+                  name:
+                    description: Name of the Secret.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - key
+                - name
+                type: object
               server:
-                description: Settings of the server. What is left out is the server's default.
+                description: Server settings. Unset fields use the server's defaults.
                 properties:
                   autoCompaction:
-                    description: "History that is kept when compacting by itself: a time as `1h`, or a number of revisions."
+                    description: "History to keep during automatic compaction: a duration such as `1h`, or a number of revisions."
                     maxLength: 20
                     nullable: true
                     pattern: ^([0-9]+(h|m))+$|^[0-9]+$
                     type: string
                   electionMs:
+                    description: Raft election timeout in milliseconds.
                     format: int32
                     maximum: 50000.0
                     minimum: 50.0
                     nullable: true
                     type: integer
+                  extraArgs:
+                    description: Extra server flags, each written as `--name` or `--name=value`.
+                    items:
+                      maxLength: 1024
+                      pattern: ^--[a-z][a-z0-9-]*(=.*)?$
+                      type: string
+                    maxItems: 64
+                    type: array
                   heartbeatMs:
+                    description: Raft heartbeat interval in milliseconds.
                     format: int32
                     maximum: 10000.0
                     minimum: 10.0
                     nullable: true
                     type: integer
                   logLevel:
+                    description: "Log level: `debug`, `info`, `warn` or `error`."
                     nullable: true
                     pattern: ^(debug|info|warn|error)$
                     type: string
                   maxRequestBytes:
+                    description: Maximum size of a client request in bytes.
                     format: int32
                     maximum: 16777216.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   quotaBytes:
-                    description: Bytes that the store may hold before writes are refused (the alarm NOSPACE).
+                    description: >-
+                      Size of the store in bytes at which the NOSPACE alarm is raised and writes are
+                      rejected.
                     format: int64
                     minimum: 1.0
                     nullable: true
@@ -1338,17 +1782,42 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .electionMs
-                  message: >-
-                    electionMs must be five heartbeats at least, or members elect while a leader
-                    lives
+                  message: electionMs must be at least five heartbeats, to avoid needless elections
                   rule: "!has(self.electionMs) || self.electionMs >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100)"
+                - fieldPath: .extraArgs
+                  message: >-
+                    the operator sets the flags for identity, membership, addresses, directories
+                    and certificates
+                  rule: "!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--(name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|initial-cluster.*|[a-z-]*-urls|(peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*)(=|$)'))"
               service:
-                description: The service that clients use.
+                description: The Service that clients connect to.
                 properties:
                   annotations:
                     additionalProperties:
                       type: string
                     type: object
+                  ipFamilies:
+                    description: "IP families of the client and peer Services, the primary one first: `IPv4`, `IPv6`."
+                    items:
+                      pattern: ^IPv[46]$
+                      type: string
+                    maxItems: 2
+                    type: array
+                  ipFamilyPolicy:
+                    description: "IP family policy of the client and peer Services: `SingleStack`, `PreferDualStack` or `RequireDualStack`."
+                    nullable: true
+                    pattern: ^(SingleStack|PreferDualStack|RequireDualStack)$
+                    type: string
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: Extra labels for the client Service.
+                    type: object
+                  loadBalancerSourceRanges:
+                    description: CIDR ranges that may connect through the load balancer.
+                    items:
+                      type: string
+                    type: array
                   type:
                     enum:
                     - ClusterIP
@@ -1361,65 +1830,40 @@ spec:
                   size: 8Gi
                   whenDeleted: Retain
                   whenScaled: Delete
-                description: A disk for each member.
+                description: The persistent volume of each member.
                 properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Annotations for new claims. Existing claims are not changed.
+                    type: object
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: Extra labels for new claims. Existing claims are not changed.
+                    type: object
                   size:
                     default: 8Gi
-                    description: |-
-                      Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
-
-                      The serialization format is:
-
-                      ``` <quantity>        ::= <signedNumber><suffix>
-
-                      	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
-
-                      <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
-
-                      	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
-
-                      <decimalSI>       ::= m | "" | k | M | G | T | P | E
-
-                      	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
-
-                      <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
-
-                      No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
-
-                      When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
-
-                      Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
-
-                      - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
-
-                      The sign will be omitted unless the number is negative.
-
-                      Examples:
-
-                      - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
-
-                      Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
-
-                      Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
-
-                      This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                    description: Size of each disk. It can grow but not shrink.
                     nullable: true
                     x-kubernetes-int-or-string: true
                   storageClassName:
-                    description: "None: the default one of the Kubernetes cluster."
+                    description: Storage class. If unset, the default class is used. Immutable.
                     maxLength: 253
                     nullable: true
                     type: string
                   whenDeleted:
                     default: Retain
-                    description: What becomes of all disks when this resource is deleted.
+                    description: >-
+                      Whether to keep the disks when this resource is deleted. A new resource of the
+                      same name resumes from kept disks.
                     enum:
                     - Retain
                     - Delete
                     type: string
                   whenScaled:
                     default: Delete
-                    description: What becomes of the disk of a member that has left.
+                    description: Whether to keep the disk of a removed member.
                     enum:
                     - Retain
                     - Delete
@@ -1427,24 +1871,24 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .size
-                  message: "a member needs 1Gi at least: its log alone takes up to 320Mi"
+                  message: the size must be at least 1Gi; the Raft log alone takes up to 320Mi
                   rule: quantity(string(self.size)).compareTo(quantity('1Gi')) >= 0
                 - fieldPath: .size
-                  message: disks only grow; for smaller ones restore a backup into a new cluster
+                  message: disks only grow; to shrink them, restore a backup into a new cluster
                   rule: quantity(string(self.size)).compareTo(quantity(string(oldSelf.size))) >= 0
                 - message: >-
-                    the storage class of a cluster stays; for another one restore a backup into a
-                    new cluster
+                    the storage class is immutable; to change it, restore a backup into a new
+                    cluster
                   rule: >-
                     has(self.storageClassName) == has(oldSelf.storageClassName) &&
                     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
               tls:
                 default:
                   mode: Auto
-                description: Who vouches for members and clients.
+                description: Certificates for members and clients.
                 properties:
                   hosts:
-                    description: Names and addresses by which clients outside of Kubernetes reach the cluster.
+                    description: Extra DNS names and IP addresses for the server certificate.
                     items:
                       maxLength: 253
                       pattern: ^[0-9A-Za-z.:*-]+$
@@ -1460,19 +1904,19 @@ spec:
                     type: string
                   secrets:
                     description: >-
-                      Each with `ca.crt`, `tls.crt` and `tls.key`. What is in them may change at any
-                      time.
+                      Secrets with `ca.crt`, `tls.crt` and `tls.key`. Their contents may change at
+                      any time.
                     nullable: true
                     properties:
                       client:
                         description: >-
-                          What the operator shows to members. It has the label `conclave.dev/cluster`
-                          with the name of the cluster.
+                          Secret with the operator's client certificate. It needs the label
+                          `conclave.dev/cluster` with the name of the cluster.
                         maxLength: 253
                         minLength: 1
                         type: string
                       members:
-                        description: What members show, to each other and to clients.
+                        description: Secret with the certificate that members present to peers and clients.
                         maxLength: 253
                         minLength: 1
                         type: string
@@ -1483,23 +1927,23 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .secrets
-                  message: secrets are named where the mode is Secrets, and only there
+                  message: "`secrets` must be set if and only if the mode is Secrets"
                   rule: (self.mode == 'Secrets') == has(self.secrets)
                 - fieldPath: .hosts
-                  message: "hosts go into certificates that the operator makes: the mode has to be Auto"
+                  message: "`hosts` requires the mode Auto"
                   rule: self.mode == 'Auto' || !has(self.hosts)
                 - message: >-
-                    members of different modes do not hear each other; for another one restore a
-                    backup into a new cluster
+                    the TLS mode and Secret names are immutable; to change them, restore a backup
+                    into a new cluster
                   rule: >-
                     self.mode == oldSelf.mode && has(self.secrets) == has(oldSelf.secrets) &&
                     (!has(self.secrets) || self.secrets == oldSelf.secrets)
               update:
-                description: How Pods that run are exchanged for others.
+                description: How Pods are replaced after a change.
                 properties:
                   minReadySeconds:
                     default: 10
-                    description: For how long all others must have run before the next one is stopped.
+                    description: Seconds that all other members must have run before the next one is stopped.
                     format: int32
                     maximum: 3600.0
                     minimum: 0.0
@@ -1511,7 +1955,7 @@ spec:
                     type: string
                 type: object
               version:
-                description: Of the server, as 0.4.1. It names the image too.
+                description: Server version, such as 0.4.1. It is also the image tag.
                 maxLength: 14
                 pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$
                 type: string
@@ -1520,27 +1964,33 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .replicas
-              message: "replicas must be odd: another member makes the cluster slower and no safer"
+              message: "replicas must be odd: an even number tolerates no more failures"
               rule: self.replicas % 2 == 1
             - fieldPath: .version
-              message: a cluster goes on or back by one minor version at a time
+              message: upgrade or downgrade by one minor version at a time
               rule: >-
                 self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
                 int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]
             - fieldPath: .bootstrap
-              message: "a cluster begins once: to restore a backup, make a new one"
+              message: bootstrap is immutable; to restore a backup, create a new cluster
               rule: >-
                 has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) ||
                 self.bootstrap == oldSelf.bootstrap)
             - fieldPath: .auth
-              message: "users are known by their certificates: without TLS there is nobody to be known"
+              message: >-
+                authentication requires TLS, because the operator authenticates with a
+                certificate
               rule: "!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'"
           status:
-            description: >-
-              How it stands. What is not in `progress` is for people and other programs; the
-              operator does not read it.
+            default:
+              observedGeneration: -1
+            description: Observed state of the cluster.
             nullable: true
             properties:
+              clusterId:
+                description: The cluster ID in hexadecimal. Disks and backups carry it.
+                nullable: true
+                type: string
               conditions:
                 items:
                   description: >-
@@ -1592,34 +2042,32 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               leader:
-                description: Name of the member that leads.
+                description: Pod name of the leader.
                 nullable: true
                 type: string
               observedGeneration:
-                description: Of the specification that this was said of.
+                description: The generation that this status describes.
                 format: int64
                 nullable: true
                 type: integer
               progress:
-                description: >-
-                  What operators note before they act. Whoever changes it by hand makes them act
-                  by something that did not happen.
+                description: The operator's internal record. Do not edit it.
                 nullable: true
                 properties:
                   form:
-                    description: Of this record.
+                    description: Format version of this record.
                     format: int32
                     type: integer
                   nextSerial:
-                    description: Which no member has had yet.
+                    description: Number of the next new member.
                     minimum: 0.0
                     type: integer
                   recovered:
-                    description: Uid of the last request for a recovery that was carried out.
+                    description: UID of the last completed recovery operation.
                     nullable: true
                     type: string
                   stage:
-                    description: "None: there is no cluster and never was one."
+                    description: Lifecycle stage. Unset until the cluster is bootstrapped or adopted.
                     nullable: true
                     oneOf:
                     - required:
@@ -1659,11 +2107,11 @@ spec:
                           cluster:
                             type: string
                           operation:
-                            description: See [`Operation`].
+                            description: The membership change or restart in progress.
                             nullable: true
                             properties:
                               kind:
-                                description: See [`Kind`].
+                                description: The kind of change.
                                 oneOf:
                                 - required:
                                   - add
@@ -1710,7 +2158,7 @@ spec:
                                     type: object
                                 type: object
                               since:
-                                description: Seconds since 1970.
+                                description: Start time in Unix seconds.
                                 minimum: 0.0
                                 type: integer
                             required:
@@ -1722,7 +2170,7 @@ spec:
                         type: object
                     type: object
                   suspected:
-                    description: When a member was last given up on suspicion, in seconds since 1970.
+                    description: When an unreachable or slow member was last replaced, in Unix seconds.
                     minimum: 0.0
                     nullable: true
                     type: integer
@@ -1731,20 +2179,20 @@ spec:
                 - nextSerial
                 type: object
               ready:
-                description: "Members that serve, of those that were asked for: `3/3`."
+                description: Reachable voting members and desired members, such as `3/3`.
                 nullable: true
                 type: string
               replicas:
-                description: Members that vote.
+                description: Number of voting members.
                 format: int32
                 nullable: true
                 type: integer
               selector:
-                description: Labels of all Pods.
+                description: Label selector for the member Pods.
                 nullable: true
                 type: string
               summary:
-                description: In a few words.
+                description: Short description of the state.
                 nullable: true
                 type: string
             type: object
@@ -1753,10 +2201,19 @@ spec:
         title: ConclaveCluster
         type: object
         x-kubernetes-validations:
-        - message: "the name may have 40 characters: names of members and services are made of it"
+        - message: >-
+            the name must have at most 40 characters, because Pod and Service names are
+            derived from it
           rule: self.metadata.name.size() <= 40
-        - message: a name that ends with -peers is that of another cluster's service
+        - message: >-
+            the name must not end in -peers, which could collide with another cluster's
+            service
           rule: "!self.metadata.name.endsWith('-peers')"
+        - message: >-
+            the name must start with a letter and contain no dots, because it names a
+            Service
+          optionalOldSelf: true
+          rule: oldSelf.hasValue() || self.metadata.name.matches('^[a-z][-a-z0-9]*$')
     served: true
     storage: true
     subresources:
@@ -1799,9 +2256,7 @@ spec:
         description: Auto-generated derived type for OperationSpec via `CustomResource`
         properties:
           spec:
-            description: >-
-              Something that is done to a cluster once. Make another one to have it done
-              again.
+            description: A task that runs once on a cluster. Create a new operation to repeat it.
             properties:
               cluster:
                 description: Name of a `ConclaveCluster` in this namespace.
@@ -1824,20 +2279,22 @@ spec:
                   - rotateAuthority
                 properties:
                   compact:
-                    description: History is forgotten; what keys hold now stays.
+                    description: Discards old revisions. Current values are kept.
                     properties:
                       revision:
-                        description: "The oldest revision that can still be read afterwards. None: that of the moment when it begins."
+                        description: >-
+                          Oldest revision to keep. Defaults to the current revision when the operation
+                          starts.
                         format: int64
                         minimum: 1.0
                         nullable: true
                         type: integer
                     type: object
                   moveLeader:
-                    description: Another member leads.
+                    description: Transfers leadership to a member.
                     properties:
                       to:
-                        description: As `orders-2`.
+                        description: Pod name of the new leader, such as `orders-2`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -1845,12 +2302,15 @@ spec:
                     - to
                     type: object
                   recoverQuorum:
-                    description: "A majority is gone for good: make a new cluster out of what one member holds. What only the others had is lost."
+                    description: >-
+                      Rebuilds the cluster from one member after a majority was lost permanently.
+                      Writes that it lacks are lost.
                     properties:
                       acceptDataLoss:
+                        description: Must be true, to confirm that acknowledged writes may be lost.
                         type: boolean
                       survivor:
-                        description: The member whose data is kept, as `orders-2`.
+                        description: Pod name of the member whose data is kept, such as `orders-2`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -1860,13 +2320,13 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - fieldPath: .acceptDataLoss
-                      message: "writes that only the lost members had will be gone: say so by `acceptDataLoss: true`"
+                      message: "writes that reached only the lost members will be lost; confirm with `acceptDataLoss: true`"
                       rule: self.acceptDataLoss
                   replace:
-                    description: A new member on a new disk takes the place of this one.
+                    description: Replaces a member with a new one on a new disk.
                     properties:
                       member:
-                        description: As `orders-2`.
+                        description: Pod name of the member, such as `orders-2`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -1874,25 +2334,23 @@ spec:
                     - member
                     type: object
                   restart:
-                    description: New Pods on the same disks, one after the other, the leader's last.
+                    description: Recreates Pods on their disks, one at a time and the leader last.
                     properties:
                       member:
-                        description: "As `orders-2`. None: all of them."
+                        description: Pod name of the member, such as `orders-2`. If unset, all members restart.
                         maxLength: 63
                         minLength: 1
                         nullable: true
                         type: string
                     type: object
                   rotateAuthority:
-                    description: >-
-                      Another authority signs all certificates that the operator makes, and the old
-                      one is trusted no more.
+                    description: Replaces the operator's CA and reissues all certificates.
                     properties:
                       clientSeconds:
                         default: 3600
-                        description: |-
-                          For how long clients may go on with what the old authority signed. Those that read mounted files anew need two minutes,
-                          others a restart.
+                        description: >-
+                          Seconds for which client certificates from the old CA remain valid. Allow two
+                          minutes for mounted Secrets to update.
                         format: int32
                         maximum: 2592000.0
                         minimum: 0.0
@@ -1900,7 +2358,7 @@ spec:
                     type: object
                 type: object
               ttlSecondsAfterFinished:
-                description: "It is deleted so long after its end. None: it stays."
+                description: Seconds after which a finished operation is deleted. If unset, it is kept.
                 format: int32
                 minimum: 0.0
                 nullable: true
@@ -1910,12 +2368,66 @@ spec:
             - task
             type: object
             x-kubernetes-validations:
-            - message: "an operation is never changed: delete it and make another one"
+            - message: an operation is immutable; create a new one
               rule: self == oldSelf
           status:
-            description: How far it is. The operator writes it.
+            default:
+              observedGeneration: -1
+              phase: Pending
+            description: Observed state of the operation.
             nullable: true
             properties:
+              conditions:
+                description: "`Ready`, `Reconciling` and `Stalled`, derived from the phase."
+                items:
+                  description: >-
+                    Condition contains details for one aspect of the current state of this API
+                    Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: >-
+                        lastTransitionTime is the last time the condition transitioned from one status
+                        to another. This should be when the underlying condition changed.  If that is not
+                        known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: >-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      type: string
+                    observedGeneration:
+                      description: >-
+                        observedGeneration represents the .metadata.generation that the condition was
+                        set based upon. For instance, if .metadata.generation is currently 12, but the
+                        .status.conditions[x].observedGeneration is 9, the condition is out of date with
+                        respect to the current state of the instance.
+                      format: int64
+                      type: integer
+                    reason:
+                      description: >-
+                        reason contains a programmatic identifier indicating the reason for the
+                        condition's last transition. Producers of specific condition types may define expected
+                        values and meanings for this field, and whether the values are considered a
+                        guaranteed API. The value should be a CamelCase string. This field may not be empty.
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
               finishedAt:
                 description: >-
                   Time is a wrapper around time.Time which supports correct marshaling to YAML
@@ -1925,8 +2437,13 @@ spec:
                 nullable: true
                 type: string
               message:
-                description: In words.
+                description: Details of the current phase.
                 type: string
+              observedGeneration:
+                description: The generation that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 enum:
                 - Running
@@ -1935,7 +2452,7 @@ spec:
                 - Rejected
                 type: string
               revision:
-                description: "Up to which history goes, noted before it does: \"now\" is one moment, however often an operator begins anew."
+                description: Target revision of a compaction, fixed when it starts.
                 format: int64
                 nullable: true
                 type: integer
@@ -1994,7 +2511,9 @@ spec:
         description: Auto-generated derived type for BackupSpec via `CustomResource`
         properties:
           spec:
-            description: A backup that is taken once. What is stored stays when this resource is deleted.
+            description: >-
+              A single backup of a cluster. Deleting this resource does not delete the stored
+              backup.
             properties:
               cluster:
                 description: Name of a `ConclaveCluster` in this namespace.
@@ -2002,18 +2521,20 @@ spec:
                 minLength: 1
                 type: string
               keep:
-                description: "What stays in that place of the cluster's older backups. None: all."
+                description: >-
+                  Retention for the cluster's older backups in this location. If unset, all are
+                  kept.
                 nullable: true
                 properties:
                   days:
-                    description: Those that are younger than so many days.
+                    description: Keep backups younger than this many days.
                     format: int32
                     maximum: 100000.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   last:
-                    description: So many of the newest.
+                    description: Keep this many of the newest backups.
                     format: int32
                     maximum: 100000.0
                     minimum: 1.0
@@ -2021,15 +2542,15 @@ spec:
                     type: integer
                 type: object
                 x-kubernetes-validations:
-                - message: say how many stay (`last`), for how long (`days`), or both
+                - message: set `last`, `days` or both
                   rule: has(self.last) || has(self.days)
               place:
-                description: A bucket, or a disk of this namespace.
+                description: "A backup location: a bucket, or a volume in this namespace."
                 properties:
                   authority:
                     description: >-
-                      Key of the Secret that holds the certificates (PEM) by which that store is
-                      trusted.
+                      Key in the `credentials` Secret that holds the object store's CA certificates
+                      (PEM).
                     maxLength: 253
                     nullable: true
                     pattern: ^[A-Za-z0-9._-]+$
@@ -2041,64 +2562,276 @@ spec:
                     nullable: true
                     type: string
                   credentials:
-                    description: |-
-                      Name of a Secret. Each of its keys is a variable of the environment, as `AWS_ACCESS_KEY_ID`, and a file in
-                      `/run/credentials`.
+                    description: >-
+                      Name of a Secret. Each key becomes an environment variable, such as
+                      `AWS_ACCESS_KEY_ID`, and a file in `/run/credentials`.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
+                  encryptionKeySecret:
+                    description: >-
+                      Encryption keys, one per line, each 32 random bytes in base64. The first key
+                      encrypts; any of them decrypts.
+                    nullable: true
+                    properties:
+                      key:
+                        description: Key within the Secret.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9._-]+$
+                        type: string
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - key
+                    - name
+                    type: object
                   endpoint:
-                    description: Of a store that is not a cloud's own, as `https://minio.shop.svc:9000`.
+                    description: URL of a self-hosted object store, such as `https://minio.shop.svc:9000`.
                     maxLength: 500
                     nullable: true
                     pattern: ^https?://[A-Za-z0-9._:/\[\]-]+$
                     type: string
                   url:
-                    description: As `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+                    description: "Bucket URL: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`."
                     maxLength: 500
                     nullable: true
                     pattern: ^(s3|gs|az)://[A-Za-z0-9._/-]+$
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: "backups lie at a `url` or on the disk of a `claim`: name one of them"
+                - message: set exactly one of `url` and `claim`
                   rule: has(self.url) != has(self.claim)
                 - fieldPath: .endpoint
-                  message: the endpoint is that of the store in `url`
+                  message: "`endpoint` requires `url`"
                   rule: "!has(self.endpoint) || has(self.url)"
                 - fieldPath: .authority
-                  message: the authority is a key of the Secret that `credentials` names
+                  message: "`authority` requires `credentials`, because it names a key of the Secret"
                   rule: "!has(self.authority) || has(self.credentials)"
+              pod:
+                description: >-
+                  Overrides for the backup Pod, which otherwise follows the `pod` settings of the
+                  cluster.
+                properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Extra annotations.
+                    type: object
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: Extra labels.
+                    type: object
+                  resources:
+                    description: CPU and memory. Defaults to small requests and the limits of the members.
+                    nullable: true
+                    properties:
+                      claims:
+                        description: |-
+                          Claims lists the names of resources, defined in spec.resourceClaims, that are used by this container.
+
+                          This is an alpha field and requires enabling the DynamicResourceAllocation feature gate.
+
+                          This field is immutable. It can only be set for containers.
+                        items:
+                          description: ResourceClaim references one entry in PodSpec.ResourceClaims.
+                          properties:
+                            name:
+                              description: >-
+                                Name must match the name of one entry in pod.spec.resourceClaims of the Pod
+                                where this field is used. It makes that resource available inside a container.
+                              type: string
+                            request:
+                              description: >-
+                                Request is the name chosen for a request in the referenced claim. If empty,
+                                everything from the claim is made available, otherwise only the result of this
+                                request.
+                              type: string
+                          required:
+                          - name
+                          type: object
+                        type: array
+                      limits:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Limits describes the maximum amount of compute resources allowed. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                      requests:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Requests describes the minimum amount of compute resources required. If Requests is omitted for a container, it defaults to Limits if that is explicitly specified, otherwise to an implementation-defined value. Requests cannot exceed Limits. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                    type: object
+                type: object
             required:
             - cluster
             - place
             type: object
             x-kubernetes-validations:
-            - message: "a backup is never changed: make another one"
+            - message: a backup is immutable; create a new one
               rule: self == oldSelf
           status:
-            description: What became of it. The operator writes it, and relies on `phase` and `attempts`.
+            default:
+              observedGeneration: -1
+              phase: Pending
+            description: Observed state of the backup.
             nullable: true
             properties:
               attempts:
                 default: 0
-                description: Pods that were made for it.
+                description: Number of Pods created for this backup.
                 format: int32
                 minimum: 0.0
                 type: integer
               bytes:
+                description: Size of the backup in bytes.
                 format: int64
                 nullable: true
                 type: integer
+              conditions:
+                description: "`Ready`, `Reconciling` and `Stalled`, derived from the phase."
+                items:
+                  description: >-
+                    Condition contains details for one aspect of the current state of this API
+                    Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: >-
+                        lastTransitionTime is the last time the condition transitioned from one status
+                        to another. This should be when the underlying condition changed.  If that is not
+                        known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: >-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      type: string
+                    observedGeneration:
+                      description: >-
+                        observedGeneration represents the .metadata.generation that the condition was
+                        set based upon. For instance, if .metadata.generation is currently 12, but the
+                        .status.conditions[x].observedGeneration is 9, the condition is out of date with
+                        respect to the current state of the instance.
+                      format: int64
+                      type: integer
+                    reason:
+                      description: >-
+                        reason contains a programmatic identifier indicating the reason for the
+                        condition's last transition. Producers of specific condition types may define expected
+                        values and meanings for this field, and whether the values are considered a
+                        guaranteed API. The value should be a CamelCase string. This field may not be empty.
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
               message:
                 default: ""
-                description: In words.
+                description: Details of the current phase.
                 type: string
               name:
-                description: Under which it is stored, and restored.
+                description: Name of the stored backup, for use in `bootstrap.restore.backup`.
                 nullable: true
                 type: string
+              observedGeneration:
+                description: The generation that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 default: Pending
                 enum:
@@ -2108,12 +2841,12 @@ spec:
                 - Failed
                 type: string
               revision:
-                description: Of the cluster, when it was taken.
+                description: Revision of the cluster in the backup.
                 format: int64
                 nullable: true
                 type: integer
               taken:
-                description: Everything that was acknowledged before is in it.
+                description: Start time. The backup contains every write acknowledged before it.
                 format: date-time
                 nullable: true
                 type: string
@@ -2123,7 +2856,7 @@ spec:
         title: ConclaveBackup
         type: object
         x-kubernetes-validations:
-        - message: "the name may have 63 characters: Pods have it as a label"
+        - message: the name must have at most 63 characters, because it is used as a label
           rule: self.metadata.name.size() <= 63
     served: true
     storage: true
@@ -2166,33 +2899,59 @@ spec:
         description: Auto-generated derived type for ScheduleSpec via `CustomResource`
         properties:
           spec:
-            description: Makes a `ConclaveBackup` again and again.
+            description: Backs up a cluster on a schedule or continuously.
             properties:
               cluster:
                 description: Name of a `ConclaveCluster` in this namespace.
                 maxLength: 40
                 minLength: 1
                 type: string
+              continuous:
+                description: >-
+                  Backs up continuously instead of on a `schedule`, which allows a restore to any
+                  time or revision.
+                nullable: true
+                properties:
+                  fullEverySeconds:
+                    description: Seconds between full backups.
+                    format: int32
+                    maximum: 2592000.0
+                    minimum: 60.0
+                    type: integer
+                  incrementEverySeconds:
+                    default: 10
+                    description: Seconds between increments. A restore can lose this much of the newest writes.
+                    format: int32
+                    maximum: 300.0
+                    minimum: 1.0
+                    type: integer
+                required:
+                - fullEverySeconds
+                type: object
               historyLimit:
                 default: 10
-                description: So many finished `ConclaveBackup`s stay to be looked at, whatever is stored.
+                description: >-
+                  Number of finished `ConclaveBackup` resources to keep. Stored backups are not
+                  affected.
                 format: int32
                 maximum: 100.0
                 minimum: 1.0
                 type: integer
               keep:
-                description: "What stays in that place of the cluster's older backups. None: all."
+                description: >-
+                  Retention for the cluster's older backups in this location. If unset, all are
+                  kept.
                 nullable: true
                 properties:
                   days:
-                    description: Those that are younger than so many days.
+                    description: Keep backups younger than this many days.
                     format: int32
                     maximum: 100000.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   last:
-                    description: So many of the newest.
+                    description: Keep this many of the newest backups.
                     format: int32
                     maximum: 100000.0
                     minimum: 1.0
@@ -2200,15 +2959,15 @@ spec:
                     type: integer
                 type: object
                 x-kubernetes-validations:
-                - message: say how many stay (`last`), for how long (`days`), or both
+                - message: set `last`, `days` or both
                   rule: has(self.last) || has(self.days)
               place:
-                description: A bucket, or a disk of this namespace.
+                description: "A backup location: a bucket, or a volume in this namespace."
                 properties:
                   authority:
                     description: >-
-                      Key of the Secret that holds the certificates (PEM) by which that store is
-                      trusted.
+                      Key in the `credentials` Secret that holds the object store's CA certificates
+                      (PEM).
                     maxLength: 253
                     nullable: true
                     pattern: ^[A-Za-z0-9._-]+$
@@ -2220,51 +2979,209 @@ spec:
                     nullable: true
                     type: string
                   credentials:
-                    description: |-
-                      Name of a Secret. Each of its keys is a variable of the environment, as `AWS_ACCESS_KEY_ID`, and a file in
-                      `/run/credentials`.
+                    description: >-
+                      Name of a Secret. Each key becomes an environment variable, such as
+                      `AWS_ACCESS_KEY_ID`, and a file in `/run/credentials`.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
+                  encryptionKeySecret:
+                    description: >-
+                      Encryption keys, one per line, each 32 random bytes in base64. The first key
+                      encrypts; any of them decrypts.
+                    nullable: true
+                    properties:
+                      key:
+                        description: Key within the Secret.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9._-]+$
+                        type: string
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - key
+                    - name
+                    type: object
                   endpoint:
-                    description: Of a store that is not a cloud's own, as `https://minio.shop.svc:9000`.
+                    description: URL of a self-hosted object store, such as `https://minio.shop.svc:9000`.
                     maxLength: 500
                     nullable: true
                     pattern: ^https?://[A-Za-z0-9._:/\[\]-]+$
                     type: string
                   url:
-                    description: As `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+                    description: "Bucket URL: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`."
                     maxLength: 500
                     nullable: true
                     pattern: ^(s3|gs|az)://[A-Za-z0-9._/-]+$
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: "backups lie at a `url` or on the disk of a `claim`: name one of them"
+                - message: set exactly one of `url` and `claim`
                   rule: has(self.url) != has(self.claim)
                 - fieldPath: .endpoint
-                  message: the endpoint is that of the store in `url`
+                  message: "`endpoint` requires `url`"
                   rule: "!has(self.endpoint) || has(self.url)"
                 - fieldPath: .authority
-                  message: the authority is a key of the Secret that `credentials` names
+                  message: "`authority` requires `credentials`, because it names a key of the Secret"
                   rule: "!has(self.authority) || has(self.credentials)"
+              pod:
+                description: >-
+                  Overrides for the backup Pod, which otherwise follows the `pod` settings of the
+                  cluster.
+                properties:
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Extra annotations.
+                    type: object
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: Extra labels.
+                    type: object
+                  resources:
+                    description: CPU and memory. Defaults to small requests and the limits of the members.
+                    nullable: true
+                    properties:
+                      claims:
+                        description: |-
+                          Claims lists the names of resources, defined in spec.resourceClaims, that are used by this container.
+
+                          This is an alpha field and requires enabling the DynamicResourceAllocation feature gate.
+
+                          This field is immutable. It can only be set for containers.
+                        items:
+                          description: ResourceClaim references one entry in PodSpec.ResourceClaims.
+                          properties:
+                            name:
+                              description: >-
+                                Name must match the name of one entry in pod.spec.resourceClaims of the Pod
+                                where this field is used. It makes that resource available inside a container.
+                              type: string
+                            request:
+                              description: >-
+                                Request is the name chosen for a request in the referenced claim. If empty,
+                                everything from the claim is made available, otherwise only the result of this
+                                request.
+                              type: string
+                          required:
+                          - name
+                          type: object
+                        type: array
+                      limits:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Limits describes the maximum amount of compute resources allowed. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                      requests:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Requests describes the minimum amount of compute resources required. If Requests is omitted for a container, it defaults to Limits if that is explicitly specified, otherwise to an implementation-defined value. Requests cannot exceed Limits. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                    type: object
+                type: object
               schedule:
-                description: "Minute, hour, day, month and weekday in UTC, as cron has them: `0 */6 * * *` is every six hours."
+                description: >-
+                  Cron schedule in UTC (minute, hour, day, month, weekday). `0 */6 * * *` runs
+                  every six hours.
                 maxLength: 100
                 pattern: ^[0-9*/,-]+ [0-9*/,-]+ [0-9*/,LW-]+ [0-9A-Za-z*/,-]+ [0-9A-Za-z*/,#-]+$
                 type: string
               suspend:
                 default: false
-                description: No backup is begun as long as this is true.
+                description: Starts no new backups while true.
                 type: boolean
             required:
             - cluster
             - place
-            - schedule
             type: object
+            x-kubernetes-validations:
+            - message: set exactly one of `schedule` and `continuous`
+              rule: has(self.schedule) != has(self.continuous)
           status:
-            description: How it stands. The operator relies on `lastTime` alone.
+            default:
+              observedGeneration: -1
+            description: Observed state of the schedule.
             nullable: true
             properties:
               conditions:
@@ -2318,17 +3235,24 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               lastTime:
-                description: The last time for which a backup was made.
+                description: The last scheduled time for which a backup was created.
                 format: date-time
                 nullable: true
                 type: string
+              observedGeneration:
+                description: The generation that this status describes.
+                format: int64
+                nullable: true
+                type: integer
             type: object
         required:
         - spec
         title: ConclaveBackupSchedule
         type: object
         x-kubernetes-validations:
-        - message: "the name may have 50 characters: names of backups are made of it"
+        - message: >-
+            the name must have at most 50 characters, because backup names are derived from
+            it
           rule: self.metadata.name.size() <= 50
     served: true
     storage: true
@@ -2368,21 +3292,43 @@ spec:
         description: Auto-generated derived type for UserSpec via `CustomResource`
         properties:
           spec:
-            description: |-
-              Somebody who uses a cluster. The operator puts a certificate for it into a Secret, which is all that a client needs. Deleting
-              this takes all rights away at once.
+            description: >-
+              A user of a cluster. The operator stores its client certificate in a Secret.
+              Deleting this resource revokes its permissions.
             properties:
               cluster:
                 description: >-
-                  Name of a `ConclaveCluster` in this namespace. Rights count where its `auth` is
-                  Enabled.
+                  Name of a `ConclaveCluster` in this namespace. Permissions are enforced when
+                  its `auth` is Enabled.
                 maxLength: 40
                 minLength: 1
                 type: string
+              passwordSecret:
+                description: >-
+                  Password of the user. The Secret needs the label `conclave.dev/cluster` with
+                  the name of the cluster.
+                nullable: true
+                properties:
+                  key:
+                    description: Key within the Secret.
+                    maxLength: 253
+                    pattern: ^[A-Za-z0-9._-]+$
+                    type: string
+                  name:
+                    description: Name of the Secret.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - key
+                - name
+                type: object
               permissions:
-                description: What is not in here is not permitted. Locks and elections are keys too.
+                description: >-
+                  Everything not listed is denied. Locks and elections need permission for their
+                  keys.
                 items:
-                  description: What may be done with some keys.
+                  description: Access to one key or to all keys with a prefix.
                   properties:
                     access:
                       enum:
@@ -2412,10 +3358,12 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .cluster
-              message: "a user is one of one cluster: make another one"
+              message: "`cluster` is immutable; create a new user"
               rule: self.cluster == oldSelf.cluster
           status:
-            description: How it stands. The operator does not read it.
+            default:
+              observedGeneration: -1
+            description: Observed state of the user.
             nullable: true
             properties:
               conditions:
@@ -2468,8 +3416,13 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              observedGeneration:
+                description: The generation that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               secret:
-                description: "What the client mounts: `tls.crt`, `tls.key`, and whom to trust in `ca.crt`."
+                description: Name of the Secret with the user's `tls.crt`, `tls.key` and `ca.crt`.
                 nullable: true
                 type: string
             type: object
@@ -2478,9 +3431,9 @@ spec:
         title: ConclaveUser
         type: object
         x-kubernetes-validations:
-        - message: "root is the operator, and members are the cluster's own: take another name"
+        - message: the names root and members are reserved
           rule: "!(self.metadata.name in ['root', 'members'])"
-        - message: "the name may have 63 characters: it stands in a certificate"
+        - message: the name must have at most 63 characters, because it is used in a certificate
           rule: self.metadata.name.size() <= 63
     served: true
     storage: true

@@ -57,6 +57,8 @@ pub enum Standing {
     /// Everybody may do everything there.
     Unchecked,
     NoCluster,
+    /// The cluster is paused or hibernated, so changes are applied later.
+    Suspended,
     /// The cluster does not answer, or refuses.
     Refused(String),
 }

@@ -77,7 +77,7 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
         // It was evicted, or took too long: that is pause enough.
         None if is_over => {
             let status = pod.status.as_ref();
-            failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was ended"), 0)
+            failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated"), 0)
         }
         None => told(trouble(pod).unwrap_or_default(), Act::Rest),
     }
@@ -92,26 +92,26 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
         return succeeded(old, None);
     }
     if old.attempts >= ATTEMPTS {
-        let status = given_up(&old, "its Pod was taken away");
+        let status = given_up(&old, "its Pod was deleted");
         return Next { status, act: Act::Rest };
     }
     let waits = match cluster {
         None => format!("there is no ConclaveCluster {} in this namespace", backup.spec.cluster),
-        Some(cluster) if cluster.spec.hibernate => "the cluster hibernates".to_owned(),
+        Some(cluster) if cluster.spec.hibernate => "the cluster is hibernated".to_owned(),
         Some(_) => return Next { act: Act::MakePod { attempt: old.attempts + 1 }, status: old },
     };
     Next { status: BackupStatus { message: waits, ..old }, act: Act::LookAgain { after_s: WITHOUT_CLUSTER_S } }
 }
 
 fn given_up(old: &BackupStatus, why: &str) -> BackupStatus {
-    let message = format!("given up after {} attempts: {why}", old.attempts);
+    let message = format!("gave up after {} attempts: {why}", old.attempts);
     BackupStatus { phase: BackupPhase::Failed, message, ..old.clone() }
 }
 
 /// `pruned`: how it ended that older backups were let go, if that was asked for.
 fn succeeded(status: BackupStatus, pruned: Option<&ContainerStateTerminated>) -> Next {
     let trouble = pruned.filter(|end| end.exit_code != 0);
-    let message = trouble.map_or_else(String::new, |end| format!("older backups stay: {}", words(end)));
+    let message = trouble.map_or_else(String::new, |end| format!("cannot prune older backups: {}", words(end)));
     Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, act: Act::DeletePod }
 }
 
@@ -132,7 +132,7 @@ struct Archive {
 fn stored(old: &BackupStatus, end: &ContainerStateTerminated) -> Result<BackupStatus, String> {
     let text = end.message.as_deref().unwrap_or_default();
     let Manifest { name, created, revision, archive } = serde_json::from_str(text)
-        .map_err(|error| format!("what conclavectl said of the backup cannot be read ({error}): {text}"))?;
+        .map_err(|error| format!("cannot parse the backup manifest from conclavectl ({error}): {text}"))?;
     let (revision, bytes, taken) = (Some(revision), Some(archive.bytes), Some(created));
     Ok(BackupStatus { name: Some(name), revision, bytes, taken, message: String::new(), ..old.clone() })
 }
@@ -150,5 +150,5 @@ fn ended_s(end: &ContainerStateTerminated) -> u64 {
 /// In one line.
 fn words(end: &ContainerStateTerminated) -> String {
     let said: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
-    if said.is_empty() { format!("it ended with code {}", end.exit_code) } else { said.join(" ") }
+    if said.is_empty() { format!("exit code {}", end.exit_code) } else { said.join(" ") }
 }

@@ -34,14 +34,14 @@ pub use request::progress_of;
 /// Something in a Secret that no operator wrote, or a Secret that is not there.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
-    #[error(
-        "the Secret {0} holds no authority; delete it, and another one takes over without a moment of distrust between members"
-    )]
+    #[error("Secret {0} holds no valid CA; delete it, and the operator rotates to a new CA without downtime")]
     Authority(String),
+    #[error("the certificate in Secret {0} has expired; have its issuer renew it")]
+    Expired(String),
     #[error(
-        "there is no Secret {secret} with the label conclave.dev/cluster={cluster}, and the operator has nothing to show"
+        "there is no Secret {secret} with the label conclave.dev/cluster={cluster} and a client certificate for the operator"
     )]
     Missing { secret: String, cluster: String },
-    #[error("a certificate cannot be made: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Unmade(#[from] rcgen::Error),
 }

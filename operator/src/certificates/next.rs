@@ -55,17 +55,20 @@ pub fn next(
         let secret = objects.secret(&names.client_secret());
         let shown = secret.and_then(|secret| Facts::read(&text(secret, CERTIFICATE)?));
         let missing = || Unusable::Missing { secret: names.client_secret(), cluster: cluster.name_any() };
+        if shown.as_ref().is_some_and(|facts| facts.ends_s <= now_s) {
+            return Err(Unusable::Expired(names.client_secret()));
+        }
         return shown.map(|facts| valid(&facts)).ok_or_else(missing);
     }
     let Some(secret) = objects.secret(&names.authority()) else {
         let kept = Kept { wanted: Authority::new(&cluster.name_any(), now_s)?, former: None, request: None };
-        return Ok(keep(objects, &kept, "there is no authority for this cluster"));
+        return Ok(keep(objects, &kept, "created the cluster's CA"));
     };
     let look = Look { objects, now_s, kept: Kept::read(secret)?, hosts: hosts(cluster, domain) };
     let members = objects.secret(&names.members_secret()).and_then(|secret| Shown::read(secret, now_s));
     let Some(members) = members else {
         let pair = look.for_members(None)?;
-        return Ok(look.show(look.members(), &look.kept.trusted(), &pair, "members have nothing to show"));
+        return Ok(look.show(look.members(), &look.kept.trusted(), &pair, "issued the member certificate"));
     };
     if let Some(renewed) = look.renew(&members)? {
         return Ok(renewed);
@@ -100,7 +103,7 @@ impl Look<'_> {
             return Ok(None);
         }
         let pair = self.for_members(Some(&members.facts))?;
-        Ok(Some(self.show(self.members(), &members.trusted, &pair, "the members' certificate is old, or lacks a name")))
+        Ok(Some(self.show(self.members(), &members.trusted, &pair, "renewed the member certificate")))
     }
 
     /// Clients trust whom members trust, and show what the same authority signed: the certificate of everybody, and those of one user
@@ -121,7 +124,7 @@ impl Look<'_> {
                 Some(client) => client.pair,
                 None => self.kept.sign(Subject::client(&name), Some(&members.facts), self.now_s)?,
             };
-            return Ok(Some(self.show(empty, &members.trusted, &pair, "clients trust and show what members do")));
+            return Ok(Some(self.show(empty, &members.trusted, &pair, "updated the client certificate and CA bundle")));
         }
         Ok(None)
     }
@@ -141,30 +144,25 @@ impl Look<'_> {
         Ok(match rotate(&Trust { wanted, given, loaded }) {
             Rotation::Trust(_) => {
                 trusted.insert(wanted, self.kept.wanted.pair.certificate.clone());
-                self.show(self.members(), &trusted, &members.pair, "everybody is to trust the new authority")
+                self.show(self.members(), &trusted, &members.pair, "added the new CA to the bundle")
             }
-            Rotation::Await(serial) => wait(format!("{serial} to load the certificates that it was given")),
+            Rotation::Await(serial) => wait(format!("{serial} to load its new certificates")),
             Rotation::Sign(_) => self.show(
                 self.members(),
                 &trusted,
                 &self.for_members(None)?,
-                "everybody trusts the new authority, so it signs",
+                "issued the member certificate from the new CA",
             ),
             Rotation::Forget(_) if !self.clients_had_time(members) => {
-                wait("clients to take their new certificates, for which they have been given time")
+                wait("the grace period in which clients load their new certificates")
             }
             Rotation::Forget(old) => {
                 trusted.remove(&old);
-                self.show(
-                    self.members(),
-                    &trusted,
-                    &members.pair,
-                    "nobody shows any more what the old authority signed",
-                )
+                self.show(self.members(), &trusted, &members.pair, "removed the old CA from the bundle")
             }
             Rotation::Done => {
                 let kept = Kept { former: None, ..self.kept };
-                keep(self.objects, &kept, "nobody trusts the old authority any more")
+                keep(self.objects, &kept, "deleted the old CA")
             }
         })
     }
@@ -178,7 +176,7 @@ impl Look<'_> {
         }
         let wanted = Authority::new(&self.objects.cluster.name_any(), self.now_s)?;
         let kept = Kept { wanted, former: Some(former), request: request.or(last) };
-        Ok(keep(self.objects, &kept, "another authority is to take over"))
+        Ok(keep(self.objects, &kept, "created a new CA"))
     }
 
     fn clients_had_time(&self, members: &Shown) -> bool {

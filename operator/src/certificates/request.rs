@@ -40,15 +40,15 @@ pub(super) fn client_s(operations: &[ConclaveOperation], last: Option<&str>) -> 
 pub fn progress_of(operation: &ConclaveOperation, objects: &Objects, now_s: u64) -> OperationStatus {
     let told = |phase, message: &str| OperationStatus::at(now_s, phase, message.to_owned());
     if objects.cluster.spec.tls.mode != TlsMode::Auto {
-        return told(Phase::Rejected, "the operator signs nothing for this cluster; whoever fills its secrets does");
+        return told(Phase::Rejected, "the operator manages a CA only when `tls.mode` is Auto");
     }
     let secret = objects.secret(&Names::of(&objects.cluster).authority());
     let kept = secret.and_then(|secret| Kept::read(secret).ok()).filter(|kept| kept.request == operation.uid());
     match kept {
-        None => told(Phase::Pending, "waiting for its turn"),
+        None => told(Phase::Pending, "waiting for an earlier rotation to finish"),
         Some(Kept { former: Some(_), .. }) => {
-            told(Phase::Running, "the cluster's condition CertificatesReady says how far it is")
+            told(Phase::Running, "see the cluster's CertificatesReady condition for progress")
         }
-        Some(_) => told(Phase::Succeeded, "the new authority has signed everything, and nobody trusts the old one"),
+        Some(_) => told(Phase::Succeeded, "all certificates come from the new CA, and the old CA is no longer trusted"),
     }
 }

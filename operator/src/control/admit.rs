@@ -1,6 +1,6 @@
 //! Gives users their rights, and tells people how each of them stands.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures::StreamExt;
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
@@ -19,16 +19,17 @@ use super::{
     backups::{after_failure, note},
     caches::{Cluster, api},
     look::Look,
+    passwords::Passwords,
     refusal::Refusal,
 };
 use crate::{
-    access::{Standing, Wanted, changes},
+    access::{ROOT, Standing, Wanted, changes},
     certificates::credentials,
     manifest::Names,
     members::{Led, admit, rights},
     plan::{ClusterId, Stage},
     report,
-    resource::ConclaveUser,
+    resource::{Auth, ConclaveUser},
 };
 
 /// Somebody may have changed users and roles by hand; to look costs the cluster a call for each of them.
@@ -39,6 +40,7 @@ const AGAIN_S: u64 = 600;
 pub(super) struct Admitted {
     cluster: ClusterId,
     wanted: Wanted,
+    passwords: Passwords,
     checked: bool,
     until_s: u64,
 }
@@ -47,36 +49,53 @@ impl Operator {
     /// What fails keeps nothing else from being done, and stands in the status of those whom it concerns.
     ///
     /// # Errors
-    /// If a status cannot be written.
+    /// If a status cannot be written, or `auth` or root's password cannot be applied.
     pub(super) async fn admit(&self, look: &Look, admitted: &mut Option<Admitted>) -> Result<(), Refusal> {
         let Look { objects, answers, seen } = look;
+        let mut failures = BTreeMap::new();
         let standing = match &answers.led {
+            _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => Standing::Suspended,
             Some(led) if matches!(seen.status.stage, Stage::Running { .. }) => {
-                match self.compare(look, led, admitted).await {
+                match self.compare(look, led, admitted, &mut failures).await {
                     Ok(true) => Standing::Known,
                     Ok(false) => Standing::Unchecked,
-                    Err(refusal) => Standing::Refused(refusal.to_string()),
+                    Err(refusal) => {
+                        if objects.cluster.spec.auth != Auth::Unmanaged {
+                            failures.insert(ROOT.to_owned(), format!("cannot apply `auth`: {refusal}"));
+                        }
+                        Standing::Refused(refusal.to_string())
+                    }
                 }
             }
-            _ => Standing::Refused("the cluster does not answer yet".to_owned()),
+            _ => Standing::Refused("the cluster is not available yet".to_owned()),
         };
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let secret = Names::of(&objects.cluster).user_secret(&user.name_any());
             let secret = objects.secret(&secret).map(ResourceExt::name_any);
+            let standing = failures.remove(&user.name_any()).map_or_else(|| standing.clone(), Standing::Refused);
             tell(&self.client, user, &standing, secret).await?;
         }
-        Ok(())
+        failures.remove(ROOT).map_or(Ok(()), |why| Err(Refusal::Auth(why)))
     }
 
     /// Does what is missing. Whether rights are checked then.
-    async fn compare(&self, look: &Look, led: &Led, admitted: &mut Option<Admitted>) -> Result<bool, Refusal> {
+    async fn compare(
+        &self,
+        look: &Look,
+        led: &Led,
+        admitted: &mut Option<Admitted>,
+        failures: &mut BTreeMap<String, String>,
+    ) -> Result<bool, Refusal> {
         let (cluster, now_s) = (&look.objects.cluster, look.seen.now_s);
         let wanted = Wanted::by(cluster.spec.auth, &look.objects.users);
-        let is_same = |last: &&Admitted| last.cluster == led.cluster && last.wanted == wanted && now_s < last.until_s;
-        if let Some(last) = admitted.as_ref().filter(is_same) {
+        let declared = Passwords::declared(&look.objects);
+        admitted.take_if(|last| last.cluster != led.cluster || now_s >= last.until_s);
+        if let Some(last) =
+            admitted.as_ref().filter(|last| last.wanted == wanted && (!last.checked || last.passwords == declared))
+        {
             return Ok(last.checked);
         }
-        *admitted = None;
+        let last = admitted.take();
         let tls = credentials(&look.objects, now_s);
         let found = rights(&led.url, tls.as_ref()).await?;
         let changes = changes(&wanted, &found);
@@ -92,7 +111,12 @@ impl Operator {
             );
         }
         let checked = wanted.checked.unwrap_or(found.checked);
-        *admitted = Some(Admitted { cluster: led.cluster, wanted, checked, until_s: now_s + AGAIN_S });
+        let (mut passwords, until_s) =
+            last.map_or_else(|| (Passwords::default(), now_s + AGAIN_S), |last| (last.passwords, last.until_s));
+        if checked {
+            *failures = declared.apply(&mut passwords, &led.url, tls.as_ref(), &found).await;
+        }
+        *admitted = Some(Admitted { cluster: led.cluster, wanted, passwords, checked, until_s });
         Ok(checked)
     }
 }

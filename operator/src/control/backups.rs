@@ -4,7 +4,9 @@
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use k8s_openapi::{NamespaceResourceScope, api::core::v1::Pod};
+use k8s_openapi::{
+    NamespaceResourceScope, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp,
+};
 use kube::{
     Api, Client, Resource, ResourceExt,
     api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
@@ -22,12 +24,15 @@ use serde_json::json;
 use super::{
     caches::{Cluster, api, watched},
     now_s,
+    ownership::explain,
+    platform::Platform,
     refusal::Refusal,
     schedules,
 };
 use crate::{
     backup::{Act, next},
     manifest::{self, BACKUP, attempt_of},
+    report,
     resource::{BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
 };
 
@@ -35,8 +40,9 @@ use crate::{
 const ONCE_MORE: Duration = Duration::from_millis(300);
 const AFTER_A_FAILURE: Duration = Duration::from_secs(30);
 
-struct Backups {
-    client: Client,
+pub(super) struct Backups {
+    pub(super) client: Client,
+    pub(super) platform: Platform,
     clusters: Store<Cluster>,
     pods: Store<Pod>,
 }
@@ -44,22 +50,23 @@ struct Backups {
 /// Until `stop` is ready.
 pub(super) async fn run(
     client: Client,
+    platform: Platform,
     namespace: Option<&str>,
     clusters: Store<Cluster>,
     stop: impl Future<Output = ()> + Clone + Send + Sync + 'static,
 ) {
     let (pods, changes) = watched(api(&client, namespace), watcher::Config::default().labels(BACKUP), backup_of);
-    let backups = Arc::new(Backups { client: client.clone(), clusters, pods });
+    let backups = Arc::new(Backups { client: client.clone(), platform, clusters, pods });
     let taken =
         Controller::new(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
             .reconcile_on(changes)
             .graceful_shutdown_on(stop.clone())
-            .run(take, after_failure, backups);
+            .run(take, after_failure, Arc::clone(&backups));
     let schedules = api::<DeserializeGuard<ConclaveBackupSchedule>>(&client, namespace);
     let made = Controller::new(schedules, watcher::Config::default()).graceful_shutdown_on(stop).run(
         make,
         after_failure,
-        Arc::new(client),
+        backups,
     );
     tokio::join!(taken.for_each(async |_| ()), made.for_each(async |_| ()));
 }
@@ -76,12 +83,15 @@ where
         return Action::requeue(ONCE_MORE);
     }
     let (kind, namespace, name) = (K::kind(&()), object.namespace(), object.name_any());
-    tracing::warn!(%kind, namespace, name, %refusal, "cannot look after it");
+    tracing::warn!(%kind, namespace, name, %refusal, "reconciliation failed");
     Action::requeue(AFTER_A_FAILURE)
 }
 
-async fn make(schedule: Arc<DeserializeGuard<ConclaveBackupSchedule>>, client: Arc<Client>) -> Result<Action, Refusal> {
-    schedules::look(&client, read(&schedule)?).await
+async fn make(
+    schedule: Arc<DeserializeGuard<ConclaveBackupSchedule>>,
+    backups: Arc<Backups>,
+) -> Result<Action, Refusal> {
+    schedules::look(&backups, read(&schedule)?).await
 }
 
 async fn take(backup: Arc<DeserializeGuard<ConclaveBackup>>, backups: Arc<Backups>) -> Result<Action, Refusal> {
@@ -93,23 +103,28 @@ fn read<K>(guarded: &DeserializeGuard<K>) -> Result<&K, Refusal> {
 }
 
 impl Backups {
+    pub(super) async fn cluster(&self, namespace: &str, name: &str) -> Option<ConclaveCluster> {
+        _ = self.clusters.wait_until_ready().await;
+        self.clusters.get(&ObjectRef::new(name).within(namespace))?.0.clone().ok()
+    }
+
     async fn look(&self, backup: &ConclaveBackup) -> Result<Action, Refusal> {
         if backup.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
         }
         // Writers live as long as the loops.
-        _ = self.clusters.wait_until_ready().await;
         _ = self.pods.wait_until_ready().await;
         let namespace = backup.namespace().unwrap_or_default();
-        let cluster = self.clusters.get(&ObjectRef::new(&backup.spec.cluster).within(&namespace));
-        let cluster = cluster.as_ref().and_then(|cluster| cluster.0.as_ref().ok());
+        let cluster = self.cluster(&namespace, &backup.spec.cluster).await;
+        let cluster = cluster.as_ref();
         let is_its = |pod: &Pod| {
             pod.metadata.namespace == backup.metadata.namespace && backup_of(pod) == backup.metadata.name.as_deref()
         };
         let pod = self.pods.state_filter(is_its).into_iter().max_by_key(|pod| attempt_of(pod));
         let next = next(backup, cluster, pod.as_deref(), now_s());
-        if Some(&next.status) != backup.status.as_ref() {
-            note(&self.client, backup, &next.status).await?;
+        let status = report::backup(backup, next.status, &Time(Timestamp::now()));
+        if Some(&status) != backup.status.as_ref() {
+            note(&self.client, backup, &status).await?;
         }
         match (next.act, pod, cluster) {
             (Act::LookAgain { after_s }, ..) => return Ok(Action::requeue(Duration::from_secs(after_s))),
@@ -131,12 +146,17 @@ impl Backups {
         if backups.get(&backup.name_any()).await?.resource_version() != backup.resource_version() {
             return Err(Refusal::Stale);
         }
-        let pods: Api<Pod> = Api::namespaced(self.client.clone(), &namespace);
-        let made = pods.create(&PostParams::default(), &manifest::backup(cluster, backup, attempt)).await;
-        let Err(refusal) = made.map_err(Refusal::from) else { return Ok(()) };
+        let (pod, default_resources) =
+            (manifest::backup(cluster, backup, attempt), backup.spec.pod.resources.is_none());
+        let created = self
+            .platform
+            .create_pod(&self.client, cluster, pod.clone(), default_resources, &PostParams::default())
+            .await;
+        let Err(refusal) = explain(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
         // A quota, a right, an account that does not exist: people have to read it.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: refusal.to_string(), ..old.clone() };
+        let status = report::backup(backup, status, &Time(Timestamp::now()));
         if !refusal.is_stale() && status != old {
             note(&self.client, backup, &status).await?;
         }

@@ -33,7 +33,8 @@ pub(super) struct Caches {
     pods: Store<Pod>,
     claims: Store<PersistentVolumeClaim>,
     secrets: Store<Secret>,
-    nodes: Store<Node>,
+    /// None without permission to list nodes.
+    nodes: Option<Store<Node>>,
     operations: Store<ConclaveOperation>,
     users: Store<ConclaveUser>,
     pub(super) services: Store<Service>,
@@ -53,6 +54,7 @@ impl Caches {
     pub(super) fn fill(
         client: &Client,
         namespace: Option<&str>,
+        may_list_nodes: bool,
     ) -> (Self, impl Stream<Item = ObjectRef<Cluster>> + Send + 'static) {
         let ours = || watcher::Config::default().labels(CLUSTER);
         let (pods, pod_changes) = watched(api(client, namespace), ours(), by_label);
@@ -61,7 +63,9 @@ impl Caches {
         let (services, service_changes) = watched(api(client, namespace), ours(), by_label);
         let (budgets, budget_changes) = watched(api(client, namespace), ours(), by_label);
         // Nodes change all the time, and their loss shows in Pods and members too.
-        let (nodes, node_changes) = watched::<Node, _>(Api::all(client.clone()), watcher::Config::default(), by_label);
+        let (nodes, node_changes) = may_list_nodes
+            .then(|| watched::<Node, _>(Api::all(client.clone()), watcher::Config::default(), by_label))
+            .unzip();
         let (operations, operation_changes) = watched(api(client, namespace), watcher::Config::default(), by_name);
         let (users, user_changes) = watched(api(client, namespace), watcher::Config::default(), by_wish);
         let changes = stream::select_all([
@@ -72,7 +76,7 @@ impl Caches {
             budget_changes.boxed(),
             operation_changes.boxed(),
             user_changes.boxed(),
-            node_changes.filter(|_| std::future::ready(false)).boxed(),
+            stream::iter(node_changes).flatten().filter(|_| std::future::ready(false)).boxed(),
         ]);
         (Self { pods, claims, secrets, nodes, operations, users, services, budgets }, changes)
     }
@@ -83,16 +87,21 @@ impl Caches {
         _ = self.pods.wait_until_ready().await;
         _ = self.claims.wait_until_ready().await;
         _ = self.secrets.wait_until_ready().await;
-        _ = self.nodes.wait_until_ready().await;
+        if let Some(nodes) = &self.nodes {
+            _ = nodes.wait_until_ready().await;
+        }
         _ = self.operations.wait_until_ready().await;
         _ = self.users.wait_until_ready().await;
         _ = self.services.wait_until_ready().await;
         _ = self.budgets.wait_until_ready().await;
         let pods = of(&self.pods, by_label, cluster);
         let names = pods.iter().filter_map(node_of);
-        let nodes: BTreeMap<_, _> = names
-            .filter_map(|name| Some((name.to_owned(), self.nodes.get(&ObjectRef::new(name))?.as_ref().clone())))
-            .collect();
+        // A node that cannot be read counts as present, because Pods on a missing node are deleted by force.
+        let node = |name: &str| match &self.nodes {
+            Some(nodes) => nodes.get(&ObjectRef::new(name)).map(Arc::unwrap_or_clone),
+            None => Some(Node::default()),
+        };
+        let nodes: BTreeMap<_, _> = names.filter_map(|name| Some((name.to_owned(), node(name)?))).collect();
         let claims = of(&self.claims, by_label, cluster);
         let operations = of(&self.operations, by_name, cluster);
         let secrets = of(&self.secrets, by_label, cluster);
@@ -147,7 +156,7 @@ where
                     .zip(object.meta().namespace.as_deref())
                     .map(|(name, namespace)| ObjectRef::new(name).within(namespace)),
                 Err(error) => {
-                    tracing::warn!(kind = %K::kind(&()), %error, "a watch was cut; it is begun again");
+                    tracing::warn!(kind = %K::kind(&()), %error, "watch failed; restarting it");
                     None
                 }
             })

@@ -1,11 +1,16 @@
 //! Writes Secrets as [`certificates`](crate::certificates) says, one after the other.
 
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Api, ResourceExt, api::PostParams, runtime::events::EventType};
+use kube::{
+    Api, ResourceExt,
+    api::{ListParams, PostParams},
+    runtime::events::EventType,
+};
 
-use super::{Operator, now_s, refusal::Refusal};
+use super::{Operator, now_s, ownership::explain, refusal::Refusal};
 use crate::{
     certificates::{Next, Standing, credentials, next},
+    manifest::{CLUSTER, Names},
     members::loaded,
     observe::Objects,
 };
@@ -29,16 +34,24 @@ impl Operator {
                 Next::Write { secret, why } => {
                     let name = secret.name_any();
                     let written = match secret.resource_version() {
-                        Some(_) => api.replace(&name, &PostParams::default(), &secret).await?,
-                        None => api.create(&PostParams::default(), &secret).await?,
+                        Some(_) => api.replace(&name, &PostParams::default(), &secret).await,
+                        None => api.create(&PostParams::default(), &secret).await,
+                    };
+                    said = None;
+                    let written = match explain(&self.client, &*secret, CLUSTER, written).await {
+                        Err(refusal) if refusal.is_stale() => {
+                            let ours = ListParams::default().labels(&Names::of(&objects.cluster).query());
+                            objects.secrets = api.list(&ours).await?.items;
+                            continue;
+                        }
+                        written => written?,
                     };
                     objects.secrets.retain(|old| old.name_any() != name);
                     objects.secrets.push(written);
-                    said = None;
                     self.metrics.took("SecretWritten");
                     tracing::info!(namespace, secret = name, why, "wrote certificates");
                     let note = format!("{name}: {why}");
-                    self.publish(&objects.cluster, EventType::Normal, "SecretWritten", &note).await;
+                    self.publish(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
                 }
                 Next::Rest(standing) => return Ok(standing),
             }

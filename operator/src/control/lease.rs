@@ -48,11 +48,11 @@ impl Lease {
                 Ok(false) => {
                     let holder = self.seen.as_ref().and_then(|(spec, _)| spec.holder_identity.clone());
                     if told != holder {
-                        tracing::info!(holder, "another operator leads; waiting");
+                        tracing::info!(holder, "another operator holds the lease; waiting");
                         told = holder;
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot ask for the lease"),
+                Err(error) => tracing::warn!(%error, "cannot acquire the lease"),
             }
             sleep(LOOKS).await;
         }
@@ -68,7 +68,7 @@ impl Lease {
                 Ok(Ok(true)) => renewed = began,
                 Ok(Ok(false)) => break,
                 Ok(Err(error)) => tracing::warn!(%error, "cannot renew the lease"),
-                Err(_) => tracing::warn!("cannot renew the lease: no answer"),
+                Err(_) => tracing::warn!("cannot renew the lease: timed out"),
             }
         }
         Lost

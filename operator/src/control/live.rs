@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, api::ListParams};
 
+use super::refusal::FORBIDDEN;
 use crate::{
     manifest::Names,
     observe::{Objects, node_of},
@@ -40,7 +41,7 @@ pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Re
     Ok(Some(Objects { cluster, claims, nodes, operations, users, pods, secrets }))
 }
 
-/// Those that these Pods are on, if they exist.
+/// The nodes that these Pods run on. A node that may not be read counts as present, without labels.
 ///
 /// # Errors
 /// If the API server does not answer, or refuses.
@@ -49,9 +50,11 @@ pub async fn nodes(client: &Client, pods: &[Pod]) -> Result<BTreeMap<String, Nod
     let api: Api<Node> = Api::all(client.clone());
     let mut nodes = BTreeMap::new();
     for name in names {
-        if let Some(node) = api.get_opt(name).await? {
-            nodes.insert(name.to_owned(), node);
-        }
+        let node = match api.get_opt(name).await {
+            Err(kube::Error::Api(status)) if status.code == FORBIDDEN => Some(Node::default()),
+            node => node?,
+        };
+        nodes.extend(node.map(|node| (name.to_owned(), node)));
     }
     Ok(nodes)
 }

@@ -18,12 +18,17 @@ mod admit;
 mod backups;
 mod caches;
 mod certify;
+mod continuous;
 mod lease;
 mod live;
 mod look;
+mod ownership;
 mod pass;
+mod passwords;
+mod platform;
 mod refusal;
 mod schedules;
+mod status;
 mod steps;
 mod surroundings;
 
@@ -52,6 +57,7 @@ use crate::{certificates::domain, members::Silences, metrics::Metrics, observe::
 use admit::Admitted;
 use caches::Caches;
 use look::now_s;
+use platform::Platform;
 use refusal::Refusal;
 
 /// So many clusters are looked at at the same time. A look waits for members more than it computes.
@@ -67,6 +73,7 @@ type Key = (String, String);
 
 struct Operator {
     client: Client,
+    platform: Platform,
     caches: Caches,
     clusters: Store<DeserializeGuard<ConclaveCluster>>,
     recorder: Recorder,
@@ -81,6 +88,8 @@ struct Operator {
 struct Memory {
     silences: Silences,
     backoff: Backoff,
+    /// Consecutive steps that failed because their view was out of date.
+    stale_steps: u32,
     admitted: Option<Admitted>,
     /// Looks in a row that failed.
     failures: u32,
@@ -99,21 +108,22 @@ pub async fn run(
 ) -> Result<(), kube::Error> {
     let clusters: Api<DeserializeGuard<ConclaveCluster>> = caches::api(&client, namespace);
     let stop = stop.shared();
-    tokio::select! {
-        defined = defined(&clusters) => defined?,
+    let platform = tokio::select! {
+        platform = connect(&client, &clusters) => platform?,
         () = stop.clone() => return Ok(()),
-    }
-    let (caches, triggers) = Caches::fill(&client, namespace);
+    };
+    let (caches, triggers) = Caches::fill(&client, namespace, platform.may_list_nodes);
     let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(me.to_owned()) };
     let config = Config::default().concurrency(AT_ONCE).debounce(Duration::from_millis(50));
     let controller = Controller::new(clusters, watcher::Config::default())
         .with_config(config)
         .reconcile_on(triggers)
         .graceful_shutdown_on(stop.clone());
-    let backups = backups::run(client.clone(), namespace, controller.store(), stop.clone());
+    let backups = backups::run(client.clone(), platform, namespace, controller.store(), stop.clone());
     let users = admit::run(client.clone(), namespace, controller.store(), stop);
     let operator = Arc::new(Operator {
         client: client.clone(),
+        platform,
         caches,
         clusters: controller.store(),
         recorder: Recorder::new(client, reporter),
@@ -121,10 +131,10 @@ pub async fn run(
         domain: domain(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()).to_owned(),
         memory: Mutex::default(),
     });
-    tracing::info!(namespace = namespace.unwrap_or("all"), "looking after clusters");
+    tracing::info!(namespace = namespace.unwrap_or("all"), "managing clusters");
     let clusters = controller.run(reconcile, after_failure, operator).for_each(async |looked| {
         if let Err(error) = looked {
-            tracing::debug!(%error, "a look at a cluster ended early");
+            tracing::debug!(%error, "reconciliation ended early");
         }
     });
     tokio::join!(clusters, backups, users);
@@ -133,24 +143,36 @@ pub async fn run(
 
 /// Until clusters can be read: a controller would wait without a word. An API server that begins itself is waited for, since to end and
 /// be started again takes longer each time.
-async fn defined(clusters: &Api<DeserializeGuard<ConclaveCluster>>) -> Result<(), kube::Error> {
-    while let Err(error) = clusters.list_metadata(&ListParams::default().limit(1)).await {
-        if matches!(&error, kube::Error::Api(status) if status.is_not_found()) {
-            return Err(error);
+async fn connect(client: &Client, clusters: &Api<DeserializeGuard<ConclaveCluster>>) -> Result<Platform, kube::Error> {
+    loop {
+        let attempt = async {
+            clusters.list_metadata(&ListParams::default().limit(1)).await?;
+            Platform::detect(client).await
+        };
+        match attempt.await {
+            Err(error) if !matches!(&error, kube::Error::Api(status) if status.is_not_found()) => {
+                tracing::warn!(%error, "cannot reach the API server or list clusters; retrying");
+                tokio::time::sleep(ASKS_AGAIN).await;
+            }
+            result => return result,
         }
-        tracing::warn!(%error, "clusters cannot be read; it is tried again");
-        tokio::time::sleep(ASKS_AGAIN).await;
     }
-    Ok(())
 }
 
 async fn reconcile(
     cluster: Arc<DeserializeGuard<ConclaveCluster>>,
     operator: Arc<Operator>,
 ) -> Result<Action, Refusal> {
-    let cluster = cluster.0.as_ref().map_err(|invalid| Refusal::Invalid(invalid.error.clone()))?;
+    let cluster = match &cluster.0 {
+        Ok(cluster) => cluster,
+        Err(invalid) => {
+            let refusal = Refusal::Invalid(invalid.error.clone());
+            operator.report_invalid(&invalid.metadata, &refusal).await?;
+            return Err(refusal);
+        }
+    };
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    operator.metrics.looked();
+    operator.metrics.reconciled();
     let mut memory = operator.memory.lock().await.get(&key).cloned().unwrap_or_default();
     let next = operator.pass(cluster, &mut memory).await;
     let mut memories = operator.memory.lock().await;
@@ -181,6 +203,6 @@ fn after_failure(
         memory.failures
     });
     let pause = LONGEST_PAUSE.min(Duration::from_millis(250) * 2_u32.pow(failures));
-    tracing::warn!(namespace = key.0, cluster = key.1, %refusal, pause_s = pause.as_secs_f32(), "cannot look after a cluster");
+    tracing::warn!(namespace = key.0, cluster = key.1, %refusal, pause_s = pause.as_secs_f32(), "reconciliation failed");
     Action::requeue(pause)
 }

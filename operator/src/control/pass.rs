@@ -4,22 +4,24 @@ use std::time::Duration;
 
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use kube::{
-    Api, Resource, ResourceExt,
+    Api, ResourceExt,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
-    runtime::events::{Event, EventType},
+    runtime::events::EventType,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Memory, Operator, backups::note, live, look::Look, refusal::Refusal};
+use super::{Memory, Operator, backups::note, live, look::Look, refusal::Refusal, status::Outcome};
 use crate::{
-    certificates::{self, Standing},
+    certificates,
     members::Silences,
-    metrics::Health,
-    observe::{is_forgotten, progress_of},
-    plan::{Act, Observed, Plan, Step, plan},
-    report::{self, report},
-    resource::{ClusterStatus, ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
+    observe::{Objects, is_forgotten, progress_of},
+    plan::{Act, Plan, Stage, Step, plan},
+    report,
+    resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
 };
+
+/// A step that is out of date this many times in a row counts as failed.
+const MAX_STALE_STEPS: u32 = 20;
 
 /// Keeps a resource until its disks are deleted, where that was asked for. No other resource is ever held up.
 const FINALIZER: &str = "conclave.dev/disks";
@@ -32,68 +34,90 @@ const WHILE_WAITING: Duration = Duration::from_secs(1);
 const AT_REST: Duration = Duration::from_secs(10);
 
 impl Operator {
-    /// After how long to look again. None: the cluster is gone, and all that was to go with it.
+    /// Reconciles a cluster once, and returns when to do so again. None: the cluster is gone.
     ///
     /// # Errors
-    /// If nothing could be decided. A step that was refused is none: it stands in the status.
+    /// If the state cannot be read, the step fails, or the status cannot be written. Other failures are only reported.
     pub(super) async fn pass(
         &self,
         cluster: &ConclaveCluster,
         memory: &mut Memory,
     ) -> Result<Option<Duration>, Refusal> {
-        let mut objects = self.caches.objects(cluster).await;
         let deleted = cluster.metadata.deletion_timestamp.is_some();
-        let is_certified = !deleted && !cluster.spec.paused && cluster.spec.tls.mode != TlsMode::Disabled;
-        // What is wrong with certificates keeps nothing else from being done.
-        let certified = match is_certified {
-            true => Some(self.certify(&mut objects).await.map_err(|refusal| refusal.to_string())),
-            false => None,
-        };
-        let mut look = Look::through(objects.urls(), objects, &mut memory.silences).await?;
-        memory.backoff.apply(&mut look.seen);
-        // Time during which the operator may not recreate Pods does not count against a member or the quorum.
-        if cluster.spec.paused || cluster.spec.hibernate {
-            memory.silences = Silences::default();
-        }
         if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
             return Ok(None);
         }
-        if !deleted && !cluster.spec.paused {
-            if self.hold(cluster).await? {
-                return Ok(Some(AFTER_A_STEP));
+        let is_managed = !deleted && !cluster.spec.paused;
+        let mut objects = self.caches.objects(cluster).await;
+        let mut outcome = Outcome::default();
+        if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
+            outcome.certificates = Some(self.certify(&mut objects).await);
+        }
+        let look = self.observe(cluster, objects, memory).await?;
+        if is_managed {
+            match self.hold(cluster).await {
+                Ok(true) => return Ok(Some(AFTER_A_STEP)),
+                held => outcome.failures.extend(held.err()),
             }
-            self.surround(cluster, &look.seen).await?;
+            outcome.failures.extend(self.surround(&look).await);
         }
         let plan = plan(&look.seen);
         if deleted && plan == Plan::Settled {
-            self.set_finalizer(cluster, false).await?;
-            return Ok(None);
-        }
-        let refused = match &plan {
-            Plan::Act(act) => self.act(cluster, act, &mut memory.silences).await.err(),
-            _ => None,
-        };
-        if refused.as_ref().is_some_and(Refusal::is_stale) {
-            return Ok(Some(AFTER_A_STEP));
-        }
-        match self.tell_operations(&look).await {
-            Err(refusal) if refusal.is_stale() => return Ok(Some(AFTER_A_STEP)),
-            told => told?,
-        }
-        if !deleted && !cluster.spec.paused {
-            match self.admit(&look, &mut memory.admitted).await {
-                Err(refusal) if refusal.is_stale() => return Ok(Some(AFTER_A_STEP)),
-                admitted => admitted?,
+            match self.set_finalizer(cluster, false).await {
+                Ok(()) => return Ok(None),
+                Err(refusal) => outcome.failures.push(refusal),
             }
         }
-        let words = refused.as_ref().map(ToString::to_string);
-        self.tell(&look, &plan, words.as_deref(), certified.as_ref()).await?;
-        match (refused, plan) {
-            (Some(refusal), _) => Err(refusal),
-            (None, Plan::Act(_)) => Ok(Some(AFTER_A_STEP)),
-            (None, Plan::Wait(_)) => Ok(Some(WHILE_WAITING)),
-            (None, Plan::Blocked(_) | Plan::Settled) => Ok(Some(AT_REST)),
+        if let Plan::Act(act) = &plan {
+            outcome.step = self.act(cluster, act, &mut memory.silences).await.err();
         }
+        // A status write would outdate the next attempt too. A step that keeps failing this way is reported like any other.
+        let is_stale = outcome.step.as_ref().is_some_and(Refusal::is_stale);
+        memory.stale_steps = if is_stale { memory.stale_steps.saturating_add(1) } else { 0 };
+        if is_stale && memory.stale_steps < MAX_STALE_STEPS {
+            return Ok(Some(AFTER_A_STEP));
+        }
+        outcome.failures.extend(self.tell_operations(&look).await.err());
+        if !deleted {
+            outcome.failures.extend(self.admit(&look, &mut memory.admitted).await.err());
+        }
+        let retry_soon = outcome.failures.iter().any(Refusal::is_stale);
+        outcome.failures.retain(|failure| !failure.is_stale());
+        self.report(&look, &plan, &outcome).await?;
+        match outcome.step {
+            // No watch reports when the other object is deleted, so keep polling.
+            Some(Refusal::NameConflict { .. }) => return Ok(Some(AT_REST)),
+            Some(refusal) => return Err(refusal),
+            None => {}
+        }
+        // These get no back-off, which would delay the repair of members.
+        for refusal in &outcome.failures {
+            self.metrics.failed();
+            tracing::warn!(namespace = cluster.namespace(), cluster = cluster.name_any(), %refusal, "reconciliation failed");
+        }
+        Ok(Some(match plan {
+            Plan::Act(_) => AFTER_A_STEP,
+            Plan::Blocked(_) | Plan::Settled if !retry_soon => AT_REST,
+            _ => WHILE_WAITING,
+        }))
+    }
+
+    /// Queries the members. A state that cannot be interpreted is reported in the status.
+    async fn observe(&self, cluster: &ConclaveCluster, objects: Objects, memory: &mut Memory) -> Result<Look, Refusal> {
+        let mut look = match Look::through(objects.urls(), objects, &mut memory.silences).await {
+            Ok(look) => look,
+            Err(unreadable) => {
+                let refusal = unreadable.into();
+                self.report_invalid(&cluster.metadata, &refusal).await?;
+                return Err(refusal);
+            }
+        };
+        memory.backoff.apply(&mut look.seen);
+        // Time during which the operator may not recreate Pods does not count against a member or the quorum.
+        if cluster.spec.paused || cluster.spec.hibernate || look.seen.status.stage == Stage::New {
+            memory.silences = Silences::default();
+        }
+        Ok(look)
     }
 
     /// Reads everything anew, and takes the step if what it needs is true of that.
@@ -102,13 +126,13 @@ impl Operator {
         let objects = live::read(&self.client, &namespace, &name).await?.ok_or(Refusal::Stale)?;
         let look = Look::through(objects.urls(), objects, silences).await?;
         if let Some(guard) = act.guards.iter().find(|guard| !guard.holds(&look.seen)) {
-            tracing::debug!(namespace, cluster = name, ?guard, step = ?act.step, "planned by an old view");
+            tracing::debug!(namespace, cluster = name, ?guard, step = ?act.step, "step skipped because its precondition no longer holds");
             return Err(Refusal::Stale);
         }
-        look.take(&self.client, &act.step).await?;
+        look.take(&self.client, self.platform, &act.step).await?;
         self.metrics.took(step_name(&act.step));
         tracing::info!(namespace, cluster = name, step = ?act.step, why = act.why, "took a step");
-        self.publish(cluster, EventType::Normal, step_name(&act.step), &act.why).await;
+        self.publish(&cluster.metadata, EventType::Normal, step_name(&act.step), &act.why).await;
         Ok(())
     }
 
@@ -133,41 +157,6 @@ impl Operator {
         Ok(())
     }
 
-    /// Writes what people read, if it says anything new.
-    async fn tell(
-        &self,
-        look: &Look,
-        plan: &Plan,
-        refused: Option<&str>,
-        certified: Option<&Result<Standing, String>>,
-    ) -> Result<(), Refusal> {
-        let Look { objects, seen, .. } = look;
-        let (cluster, now) = (&objects.cluster, Time(Timestamp::now()));
-        let mut new = report(cluster, seen, &objects.pods, plan, refused, &now);
-        new.conditions.extend(certified.map(|standing| report::certificates(cluster, standing, &now)));
-        self.metrics.told(&cluster.namespace().unwrap_or_default(), &cluster.name_any(), health(&new, seen));
-        let mut old = cluster.status.clone().unwrap_or_default();
-        old.progress = None;
-        if new == old {
-            return Ok(());
-        }
-        if let Plan::Blocked(blocked) = plan {
-            let reason = format!("{:?}", blocked.reason);
-            if old.conditions.iter().all(|old| old.reason != reason) {
-                let message = format!("{}: {}", blocked.message, blocked.what_to_do);
-                self.publish(cluster, EventType::Warning, &reason, &message).await;
-            }
-        }
-        let mut status = serde_json::to_value(&new).unwrap_or_default();
-        // A field that is left out of a merge would stay as it was.
-        for field in ["leader", "replicas"] {
-            status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
-        }
-        let change = json!({ "status": status });
-        self.api(cluster).patch_status(&cluster.name_any(), &PatchParams::default(), &Patch::Merge(change)).await?;
-        Ok(())
-    }
-
     /// How far everything is that people want done once. Whoever has an old view of it says nothing: what was accepted anew would
     /// be done anew.
     async fn tell_operations(&self, look: &Look) -> Result<(), Refusal> {
@@ -183,6 +172,7 @@ impl Operator {
                     Task::RotateAuthority(_) => certificates::progress_of(operation, &look.objects, look.seen.now_s),
                     _ => progress_of(operation, &look.objects, &look.seen)?,
                 };
+                let new = report::operation(operation, new, &Time(Timestamp::now()));
                 if new != old {
                     note(&self.client, operation, &new).await?;
                 }
@@ -191,27 +181,8 @@ impl Operator {
         Ok(())
     }
 
-    fn api(&self, cluster: &ConclaveCluster) -> Api<ConclaveCluster> {
+    pub(super) fn api(&self, cluster: &ConclaveCluster) -> Api<ConclaveCluster> {
         Api::namespaced(self.client.clone(), &cluster.namespace().unwrap_or_default())
-    }
-
-    /// An event that is lost is no reason to stop.
-    pub(super) async fn publish(&self, cluster: &ConclaveCluster, type_: EventType, reason: &str, note: &str) {
-        // Events of the same action are counted, and all but the first text are lost.
-        let action = note.chars().take(128).collect();
-        let note = Some(note.chars().take(1_000).collect());
-        let event = Event { type_, reason: reason.to_owned(), note, action, secondary: None };
-        if let Err(error) = self.recorder.publish(&event, &cluster.object_ref(&())).await {
-            tracing::warn!(%error, "an event was not recorded");
-        }
-    }
-}
-
-fn health(told: &ClusterStatus, seen: &Observed) -> Health {
-    Health {
-        voters: told.replicas.unwrap_or(0).unsigned_abs().into(),
-        wanted: seen.wanted.replicas.into(),
-        conditions: told.conditions.iter().map(|one| (one.type_.clone(), one.status == "True")).collect(),
     }
 }
 

@@ -1,12 +1,16 @@
 //! Why a step was not taken.
 
-use crate::{certificates::Unusable, resource::Unreadable};
+use crate::{certificates::Unusable, report::Problem, resource::Unreadable};
+
+pub(super) const FORBIDDEN: u16 = 403;
+/// The object is invalid, or the change is not possible in place.
+pub(super) const UNPROCESSABLE: u16 = 422;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{}", said(.0))]
     Kubernetes(#[from] kube::Error),
-    #[error("the leader says: {}", .0.message())]
+    #[error("request to the leader failed: {}", .0.message())]
     Member(#[from] tonic::Status),
     #[error(transparent)]
     Unreadable(#[from] Unreadable),
@@ -14,14 +18,28 @@ pub(super) enum Refusal {
     Unusable(#[from] Unusable),
     #[error("the resource cannot be read: {0}")]
     Invalid(String),
-    #[error("there is nobody to join through")]
+    #[error("there is no other member to join through")]
     Alone,
+    #[error("{kind} {name} already exists and belongs to something else; delete it or choose another name")]
+    NameConflict { kind: String, name: String },
+    #[error("{0}")]
+    Auth(String),
     /// What it was planned for is no more.
-    #[error("something has changed meanwhile")]
+    #[error("the state changed after the step was planned")]
     Stale,
 }
 
 impl Refusal {
+    /// Describes the failure for the status. `reason` applies unless the failure has a more specific one.
+    pub(super) fn problem(&self, reason: &str) -> Problem {
+        let (reason, needs_user) = match self {
+            Self::NameConflict { .. } => ("NameConflict", true),
+            Self::Unreadable(_) | Self::Invalid(_) => ("InvalidState", true),
+            _ => (reason, false),
+        };
+        Problem { reason: reason.to_owned(), message: self.to_string(), needs_user }
+    }
+
     /// The next look will show what it is now.
     pub(super) fn is_stale(&self) -> bool {
         match self {

@@ -9,49 +9,98 @@ use kube::{
     runtime::controller::Action,
 };
 
-use super::{backups::note, now_s, refusal::Refusal};
+use super::{
+    backups::{Backups, note},
+    continuous, now_s,
+    ownership::explain,
+    refusal::Refusal,
+};
 use crate::{
     backup::{Times, surplus},
     manifest::{SCHEDULE, scheduled},
-    report::{Said, condition},
+    report::{Readiness, Said, condition},
     resource::{ConclaveBackup, ConclaveBackupSchedule, ScheduleStatus, seconds, time},
 };
 
-const WHILE_ANOTHER_RUNS: Duration = Duration::from_secs(10);
+const RETRY_S: u64 = 10;
 /// Clocks are set now and then, so nobody sleeps until a time that is far.
 const LONGEST_SLEEP_S: u64 = 600;
 
-pub(super) async fn look(client: &Client, schedule: &ConclaveBackupSchedule) -> Result<Action, Refusal> {
+/// The state of a schedule.
+pub(super) struct Report {
+    state: Readiness,
+    reason: &'static str,
+    message: String,
+    requeue_s: u64,
+}
+
+impl Report {
+    pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
+        Self { state, reason, message: message.into(), requeue_s }
+    }
+}
+
+pub(super) async fn look(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Action, Refusal> {
     if schedule.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
     let old = schedule.status.clone().unwrap_or_default();
-    let text = &schedule.spec.schedule;
-    let times = if schedule.spec.suspend {
-        Err(Said::new(false, "Suspended", "no backup is begun until `suspend` is false"))
-    } else {
-        Times::read(text).map_err(|why| Said::new(false, "NoSuchTime", format!("`{text}` names no time: {why}")))
+    let mut last_time = old.last_time.clone();
+    let Report { state, reason, message, requeue_s } = match advance(backups, schedule, &mut last_time).await {
+        Err(refusal) if !refusal.is_stale() => {
+            Report::new(Readiness::Reconciling, "ReconcileFailed", refusal.to_string(), RETRY_S)
+        }
+        report => report?,
     };
-    let times = match times {
+    let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
+    let scheduled = Said::new(state == Readiness::Ready, reason, &message);
+    let mut conditions = vec![condition("Scheduled", scheduled, &old.conditions, generation, &now)];
+    conditions.extend(state.conditions(reason, &message, &old.conditions, generation, &now));
+    let new = ScheduleStatus { last_time, conditions, observed_generation: generation };
+    if new != old {
+        note(&backups.client, schedule, &new).await?;
+    }
+    Ok(Action::requeue(Duration::from_secs(requeue_s.min(LONGEST_SLEEP_S))))
+}
+
+/// Starts the backup that is due, and sets `last` to its time.
+async fn advance(
+    backups: &Backups,
+    schedule: &ConclaveBackupSchedule,
+    last: &mut Option<Time>,
+) -> Result<Report, Refusal> {
+    if let Some(report) = continuous::reconcile(backups, schedule).await? {
+        return Ok(report);
+    }
+    if schedule.spec.suspend {
+        return Ok(Report::new(
+            Readiness::Suspended,
+            "Suspended",
+            "no backup starts until `suspend` is false",
+            LONGEST_SLEEP_S,
+        ));
+    }
+    let times = match Times::read(&schedule.spec.schedule) {
         Ok(times) => times,
-        Err(said) => {
-            tell(client, schedule, old.last_time, said).await?;
-            return Ok(Action::await_change());
+        Err(why) => {
+            return Ok(Report::new(
+                Readiness::Stalled,
+                "NoSuchTime",
+                format!("invalid schedule: {why}"),
+                LONGEST_SLEEP_S,
+            ));
         }
     };
-    let since = old.last_time.clone().or_else(|| schedule.creation_timestamp());
-    let since_s = since.as_ref().map_or(0, seconds);
-    let (now_s, mut last) = (now_s(), old.last_time);
-    if let Some(due_s) = times.due(since_s, now_s) {
-        if !make(client, schedule, due_s).await? {
-            return Ok(Action::requeue(WHILE_ANOTHER_RUNS));
+    let (since, now_s) = (last.clone().or_else(|| schedule.creation_timestamp()), now_s());
+    if let Some(due_s) = times.due(since.as_ref().map_or(0, seconds), now_s) {
+        if !make(&backups.client, schedule, due_s).await? {
+            return Ok(Report::new(Readiness::Ready, "Waiting", "waiting for the previous backup to finish", RETRY_S));
         }
-        last = time(due_s);
+        *last = time(due_s);
     }
     let next_s = times.after(now_s).unwrap_or(u64::MAX);
-    let words = time(next_s).map_or_else(String::new, |Time(time)| format!("the next backup is due at {time}"));
-    tell(client, schedule, last, Said::new(true, "Waiting", words)).await?;
-    Ok(Action::requeue(Duration::from_secs((next_s - now_s).min(LONGEST_SLEEP_S))))
+    let message = time(next_s).map_or_else(String::new, |Time(time)| format!("the next backup is due at {time}"));
+    Ok(Report::new(Readiness::Ready, "Waiting", message, next_s - now_s))
 }
 
 /// The backup of this time, and no other one beside it. False: one is not over yet.
@@ -67,26 +116,9 @@ async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) ->
     if made.iter().any(|backup| !backup.status.as_ref().is_some_and(|status| status.phase.is_over())) {
         return Ok(false);
     }
-    backups.create(&PostParams::default(), &wanted).await?;
+    explain(client, &wanted, SCHEDULE, backups.create(&PostParams::default(), &wanted).await).await?;
     for old in surplus(&made, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
         backups.delete(&old, &DeleteParams::default()).await?;
     }
     Ok(true)
-}
-
-/// Writes what people read, and until when all is done, if it says anything new.
-async fn tell(
-    client: &Client,
-    schedule: &ConclaveBackupSchedule,
-    last_time: Option<Time>,
-    said: Said,
-) -> Result<(), Refusal> {
-    let old = schedule.status.clone().unwrap_or_default();
-    let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
-    let conditions = vec![condition("Scheduled", said, &old.conditions, generation, &now)];
-    let new = ScheduleStatus { last_time, conditions };
-    if new != old {
-        note(client, schedule, &new).await?;
-    }
-    Ok(())
 }

@@ -7,24 +7,26 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{look::Look, refusal::Refusal};
+use super::{
+    look::Look,
+    ownership::explain,
+    platform::Platform,
+    refusal::{Refusal, UNPROCESSABLE},
+};
 use crate::{
     certificates::credentials,
-    manifest::{self, Names, Start},
+    manifest::{self, CLUSTER, Names, PEER_URL, Start},
     members::{Change, change},
-    observe::{KEPT, MEMBER},
+    observe::{CLUSTER_ID, KEPT, MEMBER},
     plan::{Kind, Mode, Operation, Serial, Stage, Stamp, Step},
     resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
 };
-
-/// HTTP's answer to an object that makes no sense, or that would have to be another one.
-const UNPROCESSABLE: u16 = 422;
 
 /// What was read right before, of which everything that the step needs is true.
 impl Look {
     /// # Errors
     /// What the API server or the leader answers.
-    pub(super) async fn take(&self, client: &Client, step: &Step) -> Result<(), Refusal> {
+    pub(super) async fn take(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), Refusal> {
         let cluster = &self.objects.cluster;
         let names = Names::of(cluster);
         let namespace = cluster.namespace().unwrap_or_default();
@@ -40,12 +42,17 @@ impl Look {
                 clusters.replace_status(&cluster.name_any(), &create, &noted).await?;
             }
             Step::CreateDisk { serial, bytes } => {
-                claims.create(&create, &manifest::disk(cluster, serial, bytes)).await?;
+                let claim = manifest::disk(cluster, serial, bytes);
+                explain(client, &claim, CLUSTER, claims.create(&create, &claim).await).await?;
             }
-            Step::MarkDisk { serial, member } => {
-                self.label(&claims, serial, MEMBER, write_id(member.0)).await?;
+            Step::MarkDisk { serial, cluster, member } => {
+                let labels = json!({ MEMBER: write_id(member.0), CLUSTER_ID: write_id(cluster.0) });
+                let metadata = json!({ "labels": labels, "annotations": { PEER_URL: names.peer_url(serial) } });
+                self.change_disk(&claims, serial, json!({ "metadata": metadata })).await?;
             }
-            Step::KeepDisk { serial } => self.label(&claims, serial, KEPT, "true".to_owned()).await?,
+            Step::KeepDisk { serial } => {
+                self.change_disk(&claims, serial, json!({ "metadata": { "labels": { KEPT: "true" } } })).await?
+            }
             Step::GrowDisk { serial, bytes } => {
                 let size = json!({ "spec": { "resources": { "requests": { "storage": bytes.to_string() } } } });
                 self.change_disk(&claims, serial, size).await?;
@@ -55,11 +62,11 @@ impl Look {
                 claims.delete(&names.member(serial), &only(stamp)).await?;
             }
             Step::CreatePod { serial, mode } => {
-                pods.create(&create, &manifest::pod(cluster, serial, &self.start(serial, mode)?)).await?;
+                self.create_pod(client, platform, serial, mode, &create).await?;
             }
             Step::ResizePod { serial } => self.resize(&pods, serial).await?,
             Step::DeletePod { serial, force } => {
-                self.could_be_made_anew(&pods, serial).await?;
+                self.check_replacement(client, platform, serial).await?;
                 let stamp = self.seen.pods.get(&serial).ok_or(Refusal::Stale)?.stamp;
                 let how = only(stamp);
                 let how = if force { how.grace_period(0) } else { how };
@@ -79,7 +86,7 @@ impl Look {
 
     /// A Pod that is exchanged is deleted first. What the API server would refuse then (resources that make no sense, a quota) it refuses
     /// before, and the member goes on.
-    async fn could_be_made_anew(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), Refusal> {
+    async fn check_replacement(&self, client: &Client, platform: Platform, serial: Serial) -> Result<(), Refusal> {
         let Stage::Running { operation: Some(Operation { kind: Kind::Restart { serial: restarted, .. }, .. }), .. } =
             self.seen.status.stage
         else {
@@ -88,12 +95,11 @@ impl Look {
         if restarted != serial {
             return Ok(());
         }
-        let start = self.start(serial, Mode::Resume(None))?;
         let tried = PostParams { dry_run: true, ..PostParams::default() };
-        match pods.create(&tried, &manifest::pod(&self.objects.cluster, serial, &start)).await {
+        match self.create_pod(client, platform, serial, Mode::Resume(None), &tried).await {
             // Everything else about it is right.
-            Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-            tried => Ok(tried.map(drop)?),
+            Err(Refusal::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
+            tried => tried,
         }
     }
 
@@ -119,14 +125,19 @@ impl Look {
         Ok(change(&led.url, credentials(&self.objects, self.seen.now_s).as_ref(), what).await?)
     }
 
-    async fn label(
+    async fn create_pod(
         &self,
-        claims: &Api<PersistentVolumeClaim>,
+        client: &Client,
+        platform: Platform,
         serial: Serial,
-        name: &str,
-        value: String,
+        mode: Mode,
+        params: &PostParams,
     ) -> Result<(), Refusal> {
-        self.change_disk(claims, serial, json!({ "metadata": { "labels": { name: value } } })).await
+        let cluster = &self.objects.cluster;
+        let pod = manifest::pod(cluster, serial, &self.start(serial, mode)?);
+        let created =
+            platform.create_pod(client, cluster, pod.clone(), cluster.spec.pod.resources.is_none(), params).await;
+        explain(client, &pod, CLUSTER, created).await
     }
 
     /// Of the very claim that was read, in the state in which it was read.

@@ -3,18 +3,21 @@
 
 use std::fmt::Debug;
 
-use k8s_openapi::{NamespaceResourceScope, api::policy::v1::PodDisruptionBudget};
+use k8s_openapi::{
+    NamespaceResourceScope,
+    api::{core::v1::Pod, policy::v1::PodDisruptionBudget},
+};
 use kube::{
     Api, Client, Resource, ResourceExt,
-    api::{DeleteParams, Patch, PatchParams},
+    api::{DeleteParams, Patch, PatchParams, Preconditions},
     runtime::reflector::{ObjectRef, Store},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Operator, refusal::Refusal};
+use super::{Operator, look::Look, ownership, refusal::Refusal};
 use crate::{
-    manifest,
+    manifest::{self, APPLIED, Names},
     plan::{Observed, min_available},
     resource::ConclaveCluster,
 };
@@ -23,37 +26,75 @@ use crate::{
 const MANAGER: &str = "conclave-operator";
 
 impl Operator {
-    /// # Errors
-    /// If the API server refuses.
-    pub(super) async fn surround(&self, cluster: &ConclaveCluster, seen: &Observed) -> Result<(), Refusal> {
-        let services = &self.caches.services;
-        make(&self.client, services, manifest::peers(cluster)).await?;
-        make(&self.client, services, manifest::clients(cluster)).await?;
+    /// Returns the failures. One failure does not keep the other objects from being updated.
+    pub(super) async fn surround(&self, look: &Look) -> Vec<Refusal> {
+        let cluster = &look.objects.cluster;
+        let results = [
+            apply(&self.client, cluster, &self.caches.services, manifest::peers(cluster)).await,
+            apply(&self.client, cluster, &self.caches.services, manifest::clients(cluster)).await,
+            self.update_budget(cluster, &look.seen).await,
+            self.adopt_pods(look).await,
+        ];
+        results.into_iter().filter_map(Result::err).collect()
+    }
+
+    async fn update_budget(&self, cluster: &ConclaveCluster, seen: &Observed) -> Result<(), Refusal> {
         let budgets = &self.caches.budgets;
         if let Some(left) = min_available(seen) {
             let budget = manifest::budget(cluster, i32::try_from(left).unwrap_or(i32::MAX));
-            return make(&self.client, budgets, budget).await;
+            return apply(&self.client, cluster, budgets, budget).await;
         }
         let namespace = cluster.namespace().unwrap_or_default();
-        if budgets.get(&ObjectRef::new(&cluster.name_any()).within(&namespace)).is_some() {
+        let budget = budgets.get(&ObjectRef::new(&cluster.name_any()).within(&namespace));
+        if let Some(budget) = budget.filter(|budget| Names::of(cluster).owns(&budget.metadata)) {
             let api: Api<PodDisruptionBudget> = Api::namespaced(self.client.clone(), &namespace);
-            api.delete(&cluster.name_any(), &DeleteParams::default()).await?;
+            let only = Preconditions { uid: budget.uid(), resource_version: None };
+            api.delete(&cluster.name_any(), &DeleteParams::default().preconditions(only)).await?;
+        }
+        Ok(())
+    }
+
+    /// Member Pods that were orphaned or restored have no owner, and would keep running after the cluster is deleted.
+    async fn adopt_pods(&self, look: &Look) -> Result<(), Refusal> {
+        let cluster = &look.objects.cluster;
+        let api: Api<Pod> = Api::namespaced(self.client.clone(), &cluster.namespace().unwrap_or_default());
+        for pod in &look.objects.pods {
+            if pod.owner_references().is_empty() && manifest::serial_of(&pod.metadata).is_some() {
+                // The cache may not show yet that the resource is being deleted with `--cascade=orphan`.
+                let live = self.api(cluster).get(&cluster.name_any()).await?;
+                if live.metadata.deletion_timestamp.is_some() {
+                    return Err(Refusal::Stale);
+                }
+                let metadata =
+                    json!({ "resourceVersion": pod.resource_version(), "ownerReferences": manifest::owned_by(&live) });
+                api.patch(&pod.name_any(), &PatchParams::default(), &Patch::Merge(json!({ "metadata": metadata })))
+                    .await?;
+            }
         }
         Ok(())
     }
 }
 
-/// Nothing is written if it is there and says so already.
-async fn make<K>(client: &Client, there: &Store<K>, wanted: K) -> Result<(), Refusal>
+/// Creates or updates an object of the cluster. Writes nothing if it is up to date or belongs to something else.
+async fn apply<K>(client: &Client, cluster: &ConclaveCluster, cache: &Store<K>, mut wanted: K) -> Result<(), Refusal>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
     K: Clone + Debug + Serialize + DeserializeOwned + 'static,
 {
-    if there.get(&ObjectRef::from(&wanted)).is_some_and(|there| says(&value(there.as_ref()), &value(&wanted))) {
+    // The hash also changes when a field is no longer wanted. Server-side apply then removes that field.
+    let hash = format!("{:016x}", manifest::hash(&value(&wanted)));
+    wanted.annotations_mut().insert(APPLIED.to_owned(), hash);
+    if cache.get(&ObjectRef::from(&wanted)).is_some_and(|there| says(&value(there.as_ref()), &value(&wanted))) {
         return Ok(());
     }
+    let mut params = PatchParams::apply(MANAGER);
+    // Force applies only to the very object whose ownership was checked.
+    if let Some(existing) = ownership::find(client, &wanted, |meta| Names::of(cluster).owns(meta)).await? {
+        wanted.meta_mut().uid = existing.uid;
+        params = params.force();
+    }
     let api: Api<K> = Api::namespaced(client.clone(), &wanted.namespace().unwrap_or_default());
-    api.patch(&wanted.name_any(), &PatchParams::apply(MANAGER).force(), &Patch::Apply(&wanted)).await?;
+    api.patch(&wanted.name_any(), &params, &Patch::Apply(&wanted)).await?;
     Ok(())
 }
 
@@ -66,7 +107,11 @@ fn value<T: Serialize>(object: &T) -> Value {
 fn says(there: &Value, wanted: &Value) -> bool {
     match (there, wanted) {
         (Value::Object(there), Value::Object(wanted)) => {
-            wanted.iter().all(|(name, wanted)| there.get(name).is_some_and(|there| says(there, wanted)))
+            wanted.iter().all(|(name, wanted)| match there.get(name) {
+                // The API server appends the second family of a dual-stack Service.
+                Some(there) if name == "ipFamilies" => there[0] == wanted[0],
+                there => there.is_some_and(|there| says(there, wanted)),
+            })
         }
         (Value::Array(there), Value::Array(wanted)) => {
             there.len() == wanted.len() && there.iter().zip(wanted).all(|(there, wanted)| says(there, wanted))

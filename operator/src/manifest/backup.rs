@@ -7,20 +7,23 @@ use k8s_openapi::{
         Container, EnvFromSource, PersistentVolumeClaimVolumeSource, Pod, PodSpec, ResourceRequirements,
         SecretEnvSource, SecretVolumeSource, Volume, VolumeMount,
     },
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::{Resource, ResourceExt};
+use serde_json::json;
 
 use super::{
-    CLIENT_PORT,
+    APPLIED, CLIENT_PORT, hash, inherit,
     labels::{Names, owned_by},
-    pod::{DATA_DIR, any, data_mount, image, restricted},
+    pod::{DATA_DIR, any, data_mount, image},
     secret::{CERTIFICATE, KEY, TRUSTED},
+    security::restricted,
 };
 use crate::{
     plan::Serial,
     resource::{
-        Auth, BackupSpec, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Keep, Place, Restore, TlsMode,
+        Auth, BackupSpec, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Continuous, Keep, Place, Restore,
+        TlsMode,
     },
 };
 
@@ -37,6 +40,7 @@ pub(crate) const RESTORE: &str = "restore";
 /// What a container leaves here is read by Kubernetes.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 const CREDENTIALS: &str = "/run/credentials";
+const ENCRYPTION: &str = "/run/encryption";
 const CLIENT: &str = "/run/client";
 const BACKUPS: &str = "/backups";
 /// A backup that takes longer hangs.
@@ -94,6 +98,10 @@ fn to_place(place: &Place, flag: &str, read_only: bool) -> Access {
         let variables = SecretEnvSource { name: secret.clone(), optional: None };
         access.environment.push(EnvFromSource { secret_ref: Some(variables), ..EnvFromSource::default() });
     }
+    if let Some(secret) = &place.encryption_key_secret {
+        access.mount_secret("encryption", secret.name.clone(), ENCRYPTION);
+        access.flags.push(format!("--encryption-key-file={ENCRYPTION}/{}", secret.key));
+    }
     let url = place.url.clone().unwrap_or_else(|| format!("file://{BACKUPS}"));
     access.flags.push(format!("{flag}={url}"));
     access.flags.extend(place.endpoint.as_ref().map(|endpoint| format!("--store-endpoint={endpoint}")));
@@ -133,10 +141,7 @@ fn conclavectl(
 pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Pod {
     let place = &backup.spec.place;
     let (from, to) = (to_cluster(cluster), to_place(place, "--to", false));
-    // It holds a few parts of some MiB, and nothing on disk.
-    let requests =
-        [("cpu", "50m"), ("memory", "64Mi")].map(|(what, much)| (what.to_owned(), Quantity(much.to_owned())));
-    let small = Some(ResourceRequirements { requests: Some(requests.into()), ..ResourceRequirements::default() });
+    let small = Some(inherit::resources(cluster, &backup.spec.pod));
     let manifest = format!("--manifest={TERMINATION_LOG}");
     let store = conclavectl(cluster, STORE, &["backup", "create", "--verify", &manifest], &[&from, &to], small.clone());
     let prune = backup.spec.keep.map(|keep| {
@@ -158,7 +163,33 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
     };
     let labels = [(BACKUP, backup.name_any()), (ATTEMPT, attempt.to_string())];
     let metadata = made_by(backup, format!("{}-attempt{attempt}", backup.name_any()), labels);
-    Pod { metadata, spec: Some(spec), status: None }
+    inherit::pod(cluster, &backup.spec.pod, metadata, spec)
+}
+
+/// The long-running Pod of a continuous backup. An annotation holds its hash, to detect when it is outdated.
+#[must_use]
+pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, intervals: Continuous) -> Pod {
+    let (from, to) = (to_cluster(cluster), to_place(&schedule.spec.place, "--to", false));
+    let mut flags = schedule.spec.keep.map(rules).unwrap_or_default();
+    flags.push(format!("--every={}s", intervals.full_every_seconds));
+    flags.push(format!("--increments-every={}s", intervals.increment_every_seconds));
+    let command: Vec<_> = ["backup", "run", "--verify"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+    let resources = Some(inherit::resources(cluster, &schedule.spec.pod));
+    let spec = PodSpec {
+        containers: vec![conclavectl(cluster, STORE, &command, &[&from, &to], resources)],
+        volumes: Some([from.volumes, to.volumes].concat()),
+        restart_policy: Some("Always".to_owned()),
+        ..any(cluster)
+    };
+    let metadata = made_by(schedule, format!("{}-continuous", schedule.name_any()), [(SCHEDULE, schedule.name_any())]);
+    let mut pod = inherit::pod(cluster, &schedule.spec.pod, metadata, spec);
+    // conclavectl reads its certificates once. This condition's message changes when they are renewed or rotated.
+    let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+    let certificates: Vec<_> =
+        conditions.filter(|one| one.type_ == "CertificatesReady").map(|one| &one.message).collect();
+    let hash = format!("{:016x}", hash(&json!([pod, certificates])));
+    pod.annotations_mut().insert(APPLIED.to_owned(), hash);
+    pod
 }
 
 fn rules(keep: Keep) -> Vec<String> {
@@ -179,6 +210,7 @@ pub fn scheduled(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBack
         cluster: schedule.spec.cluster.clone(),
         place: schedule.spec.place.clone(),
         keep: schedule.spec.keep,
+        pod: schedule.spec.pod.clone(),
     };
     let name = format!("{}-{}", schedule.name_any(), time_s / 60);
     let metadata = made_by(schedule, name, [(SCHEDULE, schedule.name_any())]);
@@ -207,7 +239,7 @@ pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: 
     let (name, url) = (names.member(seed), names.peer_url(seed));
     let from = to_place(&what.place, "--from", true);
     let data = Access { mounts: vec![data_mount()], ..Access::default() };
-    let flags = [
+    let mut flags = vec![
         "--once".to_owned(),
         format!("--data-dir={DATA_DIR}"),
         format!("--name={name}"),
@@ -215,6 +247,10 @@ pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: 
         format!("--initial-advertise-peer-urls={url}"),
         format!("--initial-cluster-token={token:016x}"),
     ];
+    flags.extend(what.cluster_id.as_ref().map(|id| format!("--cluster-id={id}")));
+    flags.extend(what.snapshot.as_ref().map(|name| format!("--snapshot={name}")));
+    flags.extend(what.to_revision.map(|revision| format!("--to-revision={revision}")));
+    flags.extend(what.to_time.as_ref().map(|time| format!("--to-time={time}")));
     let command =
         ["backup", "restore"].into_iter().chain(what.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();

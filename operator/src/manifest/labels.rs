@@ -154,6 +154,19 @@ impl<'c> Names<'c> {
         ObjectMeta { owner_references: owned_by(self.0), ..self.kept(name) }
     }
 
+    /// Whether the operator created this object for a cluster of this name. Restore tools drop owner references, so the labels
+    /// decide when there is no controller.
+    #[must_use]
+    pub fn owns(self, meta: &ObjectMeta) -> bool {
+        match meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true)) {
+            Some(owner) => owner.kind == ConclaveCluster::kind(&()) && owner.name == self.0.name_any(),
+            None => meta
+                .labels
+                .as_ref()
+                .is_some_and(|has| self.labels().iter().all(|(name, value)| has.get(name) == Some(value))),
+        }
+    }
+
     /// Of an object that outlives the resource.
     pub(super) fn kept(self, name: String) -> ObjectMeta {
         let namespace = self.0.meta().namespace.clone();
@@ -162,7 +175,7 @@ impl<'c> Names<'c> {
 }
 
 /// Of an object that Kubernetes deletes with this one.
-pub(super) fn owned_by<K: Resource<DynamicType = ()>>(owner: &K) -> Option<Vec<OwnerReference>> {
+pub(crate) fn owned_by<K: Resource<DynamicType = ()>>(owner: &K) -> Option<Vec<OwnerReference>> {
     let reference = owner.controller_owner_ref(&())?;
     Some(vec![OwnerReference { block_owner_deletion: None, ..reference }])
 }
@@ -176,6 +189,13 @@ pub fn cluster_of(meta: &ObjectMeta) -> Option<&str> {
 /// A selector of exactly these labels.
 pub(super) fn matching(labels: BTreeMap<String, String>) -> LabelSelector {
     LabelSelector { match_labels: Some(labels), match_expressions: None }
+}
+
+/// Adds the user's labels. They cannot replace the operator's, or use its prefix.
+pub(super) fn add_labels(meta: &mut ObjectMeta, labels: &BTreeMap<String, String>) {
+    for (name, value) in labels.iter().filter(|(name, _)| !name.starts_with("conclave.dev/")) {
+        meta.labels.get_or_insert_default().entry(name.clone()).or_insert_with(|| value.clone());
+    }
 }
 
 pub(super) fn set_serial(meta: &mut ObjectMeta, serial: Serial) {

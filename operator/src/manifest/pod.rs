@@ -3,9 +3,9 @@
 
 use k8s_openapi::{
     api::core::v1::{
-        Capabilities, Container, ContainerPort, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource,
-        EnvVar, HTTPGetAction, PersistentVolumeClaimVolumeSource, Pod, PodSecurityContext, PodSpec, Probe,
-        SeccompProfile, SecretVolumeSource, SecurityContext, TopologySpreadConstraint, Volume, VolumeMount,
+        Container, ContainerPort, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar,
+        HTTPGetAction, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource,
+        TopologySpreadConstraint, Volume, VolumeMount,
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
@@ -17,8 +17,9 @@ use super::{
     backup::restore_first,
     hash,
     labels::{Names, matching, set_serial, set_serves},
-    room::set_room,
+    room::{resources, set_room},
     secret::{CERTIFICATE, KEY, TRUSTED},
+    security::{pod_context, restricted, share_secrets},
 };
 use crate::{
     plan::{ClusterId, MemberId, Mode, Serial},
@@ -32,8 +33,6 @@ const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
 const FORM: u32 = 1;
 /// Hash of the template that the Pod was made of.
 const TEMPLATE: &str = "conclave.dev/template";
-/// Nobody in particular; the image has no user of that number.
-const USER: i64 = 65_532;
 /// Longer than a member takes to hand over leadership, to send its clients away and to flush.
 const GRACE_S: i64 = 60;
 const VOLUME: &str = "data";
@@ -41,7 +40,7 @@ const MOUNT: &str = "/var/lib/conclave";
 /// Below the mount, where file systems may keep things of their own.
 pub(super) const DATA_DIR: &str = "/var/lib/conclave/member";
 
-const CERTIFICATES: &str = "certificates";
+pub(super) const CERTIFICATES: &str = "certificates";
 /// Of the whole folder, so that the kubelet exchanges what is in it under a server that runs.
 const CERTIFICATES_DIR: &str = "/etc/conclave/tls";
 
@@ -135,9 +134,14 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
         termination_grace_period_seconds: Some(GRACE_S),
         affinity: asked.affinity.clone(),
         topology_spread_constraints: Some(asked.topology_spread_constraints.clone().unwrap_or_else(|| spread(names))),
-        priority_class_name: asked.priority_class_name.clone(),
         ..any(cluster)
     };
+    share_secrets(&mut spec);
+    spec.volumes.get_or_insert_default().extend(asked.volumes.iter().cloned());
+    // A sidecar would keep the recovery Pod from completing.
+    if *start != Start::Recover {
+        spec.containers.extend(asked.sidecars.iter().cloned());
+    }
     if let (Start::Found { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
         restore_first(&mut spec, cluster, serial, *token, &begins.restore);
     }
@@ -152,34 +156,12 @@ pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
         automount_service_account_token: Some(false),
         enable_service_links: Some(false),
         service_account_name: asked.service_account_name.clone(),
-        security_context: Some(nobody()),
+        priority_class_name: asked.priority_class_name.clone(),
+        security_context: Some(pod_context(cluster)),
         image_pull_secrets: (!secrets.is_empty()).then(|| secrets.clone()),
         node_selector: (!asked.node_selector.is_empty()).then(|| asked.node_selector.clone()),
         tolerations: (!asked.tolerations.is_empty()).then(|| asked.tolerations.clone()),
         ..PodSpec::default()
-    }
-}
-
-/// What the profile `restricted` of Kubernetes asks of a Pod.
-fn nobody() -> PodSecurityContext {
-    PodSecurityContext {
-        run_as_non_root: Some(true),
-        run_as_user: Some(USER),
-        run_as_group: Some(USER),
-        fs_group: Some(USER),
-        fs_group_change_policy: Some("OnRootMismatch".to_owned()),
-        seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None }),
-        ..PodSecurityContext::default()
-    }
-}
-
-/// And of each container.
-pub(super) fn restricted() -> SecurityContext {
-    SecurityContext {
-        allow_privilege_escalation: Some(false),
-        read_only_root_filesystem: Some(true),
-        capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
-        ..SecurityContext::default()
     }
 }
 
@@ -217,6 +199,9 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
     if Names::of(cluster).has_tls() {
         mounts.push(VolumeMount { read_only: Some(true), ..mount(CERTIFICATES, CERTIFICATES_DIR) });
     }
+    mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned());
+    let mut env = if Names::of(cluster).has_tls() { for_conclavectl() } else { Vec::new() };
+    env.extend(cluster.spec.pod.env.iter().cloned());
     let recovers = *start == Start::Recover;
     let probe = |path, period_s, failures| (!recovers).then(|| probe(path, period_s, failures));
     Container {
@@ -225,9 +210,9 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         image_pull_policy: Some(pull_policy),
         command: recovers.then(|| vec!["conclavectl".to_owned()]),
         args: Some(arguments(cluster, serial, start)),
-        env: Names::of(cluster).has_tls().then(for_conclavectl),
+        env: (!env.is_empty()).then_some(env),
         ports: Some(vec![port("client", CLIENT_PORT), port("peer", PEER_PORT), port("metrics", METRICS_PORT)]),
-        resources: cluster.spec.pod.resources.clone(),
+        resources: Some(resources(cluster)),
         security_context: Some(restricted()),
         volume_mounts: Some(mounts),
         // A start reads the log and may wait for the others, without whom nothing is alive that could be restarted.
@@ -257,14 +242,17 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
         return ["recover", "--new-cluster", "--yes-the-others-are-gone", &data_dir].map(str::to_owned).into();
     }
     let scheme = names.scheme();
+    // Older servers bind 0.0.0.0 to IPv4 only.
+    let wildcard =
+        if cluster.spec.service.ip_families.iter().any(|family| family == "IPv6") { "[::]" } else { "0.0.0.0" };
     let mut arguments = vec![
         format!("--name={}", names.member(serial)),
         data_dir,
-        format!("--listen-client-urls={scheme}://0.0.0.0:{CLIENT_PORT}"),
+        format!("--listen-client-urls={scheme}://{wildcard}:{CLIENT_PORT}"),
         format!("--advertise-client-urls={}", names.client_url(serial)),
-        format!("--listen-peer-urls={scheme}://0.0.0.0:{PEER_PORT}"),
+        format!("--listen-peer-urls={scheme}://{wildcard}:{PEER_PORT}"),
         format!("--initial-advertise-peer-urls={}", names.peer_url(serial)),
-        format!("--listen-metrics-urls=http://0.0.0.0:{METRICS_PORT}"),
+        format!("--listen-metrics-urls=http://{wildcard}:{METRICS_PORT}"),
     ];
     if names.has_tls() {
         arguments.extend(certified(names));
@@ -297,6 +285,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     set("election-timeout", server.election_ms.map(|ms| ms.to_string()));
     set("max-request-bytes", server.max_request_bytes.map(|bytes| bytes.to_string()));
     set("log-level", server.log_level.clone());
+    arguments.extend(server.extra_args.iter().cloned());
     arguments
 }
 

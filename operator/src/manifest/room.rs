@@ -3,7 +3,10 @@
 //!
 //! What the API server holds differs from what was asked for (it fills in what is left out), so the Pod says by an annotation what that was.
 
-use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::{
+    api::core::v1::{Pod, ResourceRequirements},
+    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
+};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
@@ -16,6 +19,18 @@ const CANNOT: &str = "cannot-change";
 /// Condition of a Pod whose node will never have as much as was asked for.
 const PENDING: &str = "PodResizePending";
 const INFEASIBLE: &str = "Infeasible";
+
+/// The resources of a member. The default keeps it out of the `BestEffort` class, which is evicted first. It is not part of
+/// [`room`], so changing the default restarts no Pod.
+pub(super) fn resources(cluster: &ConclaveCluster) -> ResourceRequirements {
+    cluster.spec.pod.resources.clone().unwrap_or_else(|| requests("100m", "128Mi"))
+}
+
+pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
+    let requests =
+        [("cpu", cpu), ("memory", memory)].map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
+    ResourceRequirements { requests: Some(requests.into()), ..ResourceRequirements::default() }
+}
 
 /// Hash of the resources that members are to have: [`Wanted::room`](crate::plan::Wanted::room).
 #[must_use]
@@ -40,7 +55,7 @@ pub(super) fn set_room(meta: &mut ObjectMeta, cluster: &ConclaveCluster) {
 pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let has = containers.filter(|one| one.name == "conclave").find_map(|one| one.resources.as_ref());
-    let (mut resources, has) = (json!(cluster.spec.pod.resources.clone().unwrap_or_default()), json!(has));
+    let (mut resources, has) = (json!(resources(cluster)), json!(has));
     for kind in ["limits", "requests"] {
         for name in has[kind].as_object().into_iter().flatten().map(|(name, _)| name) {
             if resources[kind][name].is_null() {

@@ -11,13 +11,19 @@ use kube::ResourceExt;
 
 use super::{
     CLIENT_PORT, PEER_PORT,
-    labels::{Names, matching},
+    labels::{Names, add_labels, matching},
 };
 use crate::resource::{ConclaveCluster, ServiceType};
 
 fn port(name: &str, port: u16) -> ServicePort {
     let target_port = Some(IntOrString::String(name.to_owned()));
     ServicePort { name: Some(name.to_owned()), port: port.into(), target_port, ..ServicePort::default() }
+}
+
+fn ip_families(cluster: &ConclaveCluster) -> ServiceSpec {
+    let service = &cluster.spec.service;
+    let ip_families = Some(service.ip_families.clone()).filter(|families| !families.is_empty());
+    ServiceSpec { ip_family_policy: service.ip_family_policy.clone(), ip_families, ..ServiceSpec::default() }
 }
 
 /// Gives each member a host name, from the moment when its Pod has an address: members need each other to become ready.
@@ -29,7 +35,7 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
         publish_not_ready_addresses: Some(true),
         selector: Some(names.selector()),
         ports: Some(vec![port("peer", PEER_PORT), port("client", CLIENT_PORT)]),
-        ..ServiceSpec::default()
+        ..ip_families(cluster)
     };
     Service { metadata: names.owned(names.peers()), spec: Some(spec), status: None }
 }
@@ -41,6 +47,7 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
     let asked = &cluster.spec.service;
     let mut metadata = names.owned(cluster.name_any());
     metadata.annotations = (!asked.annotations.is_empty()).then(|| asked.annotations.clone());
+    add_labels(&mut metadata, &asked.labels);
     let kind = match asked.kind {
         ServiceType::ClusterIP => "ClusterIP",
         ServiceType::NodePort => "NodePort",
@@ -48,9 +55,11 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
     };
     let spec = ServiceSpec {
         type_: Some(kind.to_owned()),
+        load_balancer_source_ranges: Some(asked.load_balancer_source_ranges.clone())
+            .filter(|ranges| !ranges.is_empty()),
         selector: Some(names.of_those_that_serve()),
         ports: Some(vec![port("client", CLIENT_PORT)]),
-        ..ServiceSpec::default()
+        ..ip_families(cluster)
     };
     Service { metadata, spec: Some(spec), status: None }
 }

@@ -7,8 +7,11 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 
-use super::labels::{Names, set_serial};
+use super::labels::{Names, add_labels, set_serial};
 use crate::{plan::Serial, resource::ConclaveCluster};
+
+/// Annotation: the peer URL of the member on this disk.
+pub const PEER_URL: &str = "conclave.dev/peer-url";
 
 /// The claim of a member's disk.
 #[must_use]
@@ -16,6 +19,9 @@ pub fn disk(cluster: &ConclaveCluster, serial: Serial, bytes: u64) -> Persistent
     let names = Names::of(cluster);
     let mut metadata = names.kept(names.member(serial));
     set_serial(&mut metadata, serial);
+    add_labels(&mut metadata, &cluster.spec.storage.labels);
+    let annotations = metadata.annotations.insert(cluster.spec.storage.annotations.clone());
+    annotations.insert(PEER_URL.to_owned(), names.peer_url(serial));
     let requests = BTreeMap::from([("storage".to_owned(), Quantity(bytes.to_string()))]);
     let spec = PersistentVolumeClaimSpec {
         access_modes: Some(vec!["ReadWriteOnce".to_owned()]),

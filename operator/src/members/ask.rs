@@ -22,6 +22,9 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 /// Whoever is on a node that is gone does not even refuse.
 const CONNECT: Duration = Duration::from_secs(1);
 
+/// Part of the error with which a member rejects calls during its replay.
+const REPLAYING: &str = "replaying its Raft log";
+
 /// What all members together say.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Answers {
@@ -31,6 +34,8 @@ pub struct Answers {
     pub infos: BTreeMap<MemberId, admin::InfoResponse>,
     /// What a leader says. If there are several clusters, that of one of them.
     pub led: Option<Led>,
+    /// A restarted member rejects calls while it applies its log. It may be the leader.
+    pub replaying: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -45,6 +50,8 @@ pub struct Led {
     pub verdicts: BTreeMap<MemberId, Verdicts>,
     /// Whose data differs from the others'.
     pub corrupt: BTreeSet<MemberId>,
+    /// The NOSPACE alarm is raised, so the cluster rejects writes.
+    pub no_space: bool,
 }
 
 /// Whether a member may be stopped, and whether it may be removed; or why not.
@@ -60,7 +67,8 @@ pub async fn ask(urls: impl IntoIterator<Item = String>, tls: Option<&Credential
     let mut answers = Answers::default();
     while let Some(look) = asked.join_next().await {
         // A look that panicked is a defect here, and a member that says nothing.
-        let Ok(Some((cluster, member, info, led))) = look else { continue };
+        answers.replaying |= matches!(&look, Ok(Err(status)) if status.message().contains(REPLAYING));
+        let Ok(Ok((cluster, member, info, led))) = look else { continue };
         answers.clusters.insert(cluster);
         answers.infos.insert(member, info);
         answers.led = answers.led.or(led);
@@ -72,17 +80,17 @@ pub async fn ask(urls: impl IntoIterator<Item = String>, tls: Option<&Credential
 async fn look(
     url: String,
     tls: Option<Credentials>,
-) -> Option<(ClusterId, MemberId, admin::InfoResponse, Option<Led>)> {
-    let channel = connect(&url, tls.as_ref(), DEADLINE).await?;
-    let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await.ok()?.into_inner();
-    let header = status.header.as_ref()?;
+) -> Result<(ClusterId, MemberId, admin::InfoResponse, Option<Led>), Status> {
+    let channel = connect(&url, tls.as_ref(), DEADLINE).await.ok_or_else(|| Status::unavailable("cannot connect"))?;
+    let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
+    let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;
     let (cluster, member) = (ClusterId(header.cluster_id), MemberId(header.member_id));
-    let info = AdminClient::new(channel.clone()).info(admin::InfoRequest {}).await.ok()?.into_inner();
+    let info = AdminClient::new(channel.clone()).info(admin::InfoRequest {}).await?.into_inner();
     if status.leader != header.member_id {
-        return Some((cluster, member, info, None));
+        return Ok((cluster, member, info, None));
     }
     // Whoever leads no more by now is a member like any other.
-    Some((cluster, member, info, led(url, &channel, &status).await.ok().flatten()))
+    Ok((cluster, member, info, led(url, &channel, &status).await.ok().flatten()))
 }
 
 /// `deadline`: for each call.
@@ -117,6 +125,7 @@ async fn led(url: String, channel: &Channel, status: &pb::StatusResponse) -> Res
         members,
         progress: progress.members.into_iter().map(|member| (MemberId(member.id), member)).collect(),
         verdicts,
+        no_space: alarms.iter().any(|alarm| alarm.alarm == i32::from(pb::AlarmType::Nospace)),
         corrupt: alarms
             .iter()
             .filter(|alarm| alarm.alarm == i32::from(pb::AlarmType::Corrupt))

@@ -42,7 +42,7 @@ pub enum Change {
 /// What the leader answers, or that it does not. It may have done it then.
 pub async fn change(leader_url: &str, tls: Option<&Credentials>, change: Change) -> Result<(), Status> {
     let channel = connect(leader_url, tls, DEADLINE).await;
-    let channel = channel.ok_or_else(|| Status::unavailable("the leader is gone"))?;
+    let channel = channel.ok_or_else(|| Status::unavailable("cannot connect to the leader"))?;
     let mut cluster = ClusterClient::new(channel.clone());
     match change {
         Change::AddLearner { peer_url } => {

@@ -10,6 +10,7 @@ mod ask;
 mod change;
 mod credentials;
 mod loaded;
+mod passwords;
 mod rights;
 mod silences;
 
@@ -17,5 +18,6 @@ pub use ask::{Answers, Led, Verdicts, ask};
 pub use change::{Change, change};
 pub use credentials::Credentials;
 pub use loaded::{Loaded, loaded};
+pub use passwords::{PASSWORD_ROLE, set_password};
 pub use rights::{admit, rights};
 pub use silences::Silences;

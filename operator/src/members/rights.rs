@@ -9,15 +9,16 @@ use tonic::{Status, transport::Channel};
 use super::{
     Credentials,
     ask::{DEADLINE, connect},
+    passwords::unguessable,
 };
 use crate::{
-    access::{Change, Found, Range, Rights, is_ours},
+    access::{Change, Found, ROOT, Range, Rights, is_ours},
     resource::Access,
 };
 
-async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result<AuthClient<Channel>, Status> {
+pub(super) async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result<AuthClient<Channel>, Status> {
     let channel = connect(leader_url, tls, DEADLINE).await;
-    channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("the leader is gone"))
+    channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("cannot connect to the leader"))
 }
 
 /// What there is of users and roles.
@@ -77,8 +78,10 @@ pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Cha
                 asks.role_revoke_permission(forbid).await.map(drop)?;
             }
             Change::AddUser(name) => {
-                let options = Some(authpb::UserAddOptions { no_password: true });
-                let user = pb::AuthUserAddRequest { name, options, ..pb::AuthUserAddRequest::default() };
+                // Root cannot be recreated while authentication is enabled, so it must be able to get a password later.
+                let password = if name == ROOT { unguessable() } else { String::new() };
+                let options = Some(authpb::UserAddOptions { no_password: password.is_empty() });
+                let user = pb::AuthUserAddRequest { name, password, options, ..pb::AuthUserAddRequest::default() };
                 asks.user_add(user).await.map(drop)?;
             }
             Change::DeleteUser(name) => asks.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)?,

@@ -13,14 +13,19 @@ use crate::plan::MemberId;
 pub struct Silences {
     /// Nobody has led since then.
     nobody_leads_s: Option<u64>,
+    noted_s: u64,
     silent_s: BTreeMap<MemberId, u64>,
 }
 
 impl Silences {
     /// After each look. While nobody leads nobody says who is silent, so no silence begins or ends.
     pub fn note(&mut self, now_s: u64, answers: &Answers) {
+        let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.noted_s, now_s));
         let Some(led) = &answers.led else {
-            self.nobody_leads_s.get_or_insert(now_s);
+            // A replay is not a lost quorum. The clock pauses instead of restarting, so that a member which keeps crashing
+            // during its replay cannot prevent a recovery.
+            let paused_s = if answers.replaying { elapsed_s } else { 0 };
+            self.nobody_leads_s = Some(self.nobody_leads_s.map_or(now_s, |since_s| since_s + paused_s));
             return;
         };
         self.nobody_leads_s = None;

@@ -7,109 +7,112 @@ mod serve;
 
 use std::{
     collections::BTreeMap,
-    fmt::{Display, Write},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Mutex, PoisonError},
 };
 
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder, core::Collector};
 pub use serve::serve;
 
-/// Of this process.
-#[derive(Debug, Default)]
+/// The metrics of this process.
 pub struct Metrics {
-    leads: AtomicBool,
-    looks: AtomicU64,
-    failures: AtomicU64,
-    steps: Mutex<BTreeMap<&'static str, u64>>,
+    registry: Registry,
+    leads: IntGauge,
+    reconciliations: IntCounter,
+    failures: IntCounter,
+    steps: IntCounterVec,
+    voters: IntGaugeVec,
+    replicas: IntGaugeVec,
+    conditions: IntGaugeVec,
+    /// The per-cluster gauges are rebuilt from this on each scrape, so that no series outlives its cluster or condition.
     clusters: Mutex<BTreeMap<(String, String), Health>>,
 }
 
-/// Of one cluster, as it was told last.
+/// The last reported state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    pub voters: u64,
-    pub wanted: u64,
-    /// Each condition, and whether it holds.
+    pub voters: i64,
+    pub wanted: i64,
+    /// Whether each condition is true.
     pub conditions: BTreeMap<String, bool>,
+}
+
+fn register<C: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<C>) -> C {
+    let metric = metric.expect("metric names and labels are valid constants");
+    registry.register(Box::new(metric.clone())).expect("each metric is registered once");
+    metric
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let registry = Registry::new();
+        let counter = |name: &str, help: &str| register(&registry, IntCounter::new(name, help));
+        let gauges = |name: &str, help: &str, labels: &[&str]| {
+            register(&registry, IntGaugeVec::new(Opts::new(name, help), labels))
+        };
+        let steps = Opts::new("conclave_operator_steps_total", "Total number of steps taken, by kind.");
+        Self {
+            leads: register(
+                &registry,
+                IntGauge::new("conclave_operator_leads", "1 if this process is the active operator."),
+            ),
+            reconciliations: counter("conclave_operator_looks_total", "Total number of cluster reconciliations."),
+            failures: counter("conclave_operator_failures_total", "Total number of reconciliation failures."),
+            steps: register(&registry, IntCounterVec::new(steps, &["step"])),
+            voters: gauges("conclave_cluster_voters", "Number of voting members.", &["namespace", "cluster"]),
+            replicas: gauges("conclave_cluster_replicas", "Desired number of members.", &["namespace", "cluster"]),
+            conditions: gauges(
+                "conclave_cluster_condition",
+                "1 if the cluster's condition is true.",
+                &["namespace", "cluster", "condition"],
+            ),
+            clusters: Mutex::default(),
+            registry,
+        }
+    }
 }
 
 impl Metrics {
     pub fn leads(&self) {
-        self.leads.store(true, Relaxed);
+        self.leads.set(1);
     }
 
-    pub fn looked(&self) {
-        self.looks.fetch_add(1, Relaxed);
+    pub fn reconciled(&self) {
+        self.reconciliations.inc();
     }
 
     pub fn failed(&self) {
-        self.failures.fetch_add(1, Relaxed);
+        self.failures.inc();
     }
 
     pub fn took(&self, step: &'static str) {
-        *self.steps.lock().unwrap_or_else(PoisonError::into_inner).entry(step).or_default() += 1;
+        self.steps.with_label_values(&[step]).inc();
     }
 
-    pub fn told(&self, namespace: &str, cluster: &str, health: Health) {
+    pub fn set_health(&self, namespace: &str, cluster: &str, health: Health) {
         let key = (namespace.to_owned(), cluster.to_owned());
         self.clusters.lock().unwrap_or_else(PoisonError::into_inner).insert(key, health);
     }
 
-    /// Forgets all clusters of which this is not true.
-    pub fn retain(&self, is_there: impl Fn(&str, &str) -> bool) {
+    /// Drops the series of clusters that no longer exist.
+    pub fn retain(&self, exists: impl Fn(&str, &str) -> bool) {
         let mut clusters = self.clusters.lock().unwrap_or_else(PoisonError::into_inner);
-        clusters.retain(|(namespace, cluster), _| is_there(namespace, cluster));
+        clusters.retain(|(namespace, cluster), _| exists(namespace, cluster));
     }
 
-    /// In Prometheus' text format.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let mut text = String::new();
-        let mut family = |name: &str, kind: &str, help: &str, samples: &[(String, u64)]| {
-            // Writing to a string cannot fail.
-            _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-            for (labels, value) in samples {
-                _ = writeln!(text, "{name}{labels} {value}");
-            }
-        };
-        let one = |value| [(String::new(), value)];
-        family(
-            "conclave_operator_leads",
-            "gauge",
-            "Whether this process is the one that acts.",
-            &one(self.leads.load(Relaxed).into()),
-        );
-        family("conclave_operator_looks_total", "counter", "Looks at clusters.", &one(self.looks.load(Relaxed)));
-        family(
-            "conclave_operator_failures_total",
-            "counter",
-            "Looks that ended with an error.",
-            &one(self.failures.load(Relaxed)),
-        );
-        let steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
-        let steps: Vec<_> = steps.iter().map(|(step, count)| (labels(&[("step", step)]), *count)).collect();
-        family("conclave_operator_steps_total", "counter", "Steps taken, by kind.", &steps);
+    /// Renders the Prometheus text format.
+    ///
+    /// # Errors
+    /// If the encoder rejects a metric.
+    pub fn text(&self) -> prometheus::Result<String> {
         let clusters = self.clusters.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut voters, mut wanted, mut conditions) = (Vec::new(), Vec::new(), Vec::new());
+        [&self.voters, &self.replicas, &self.conditions].into_iter().for_each(IntGaugeVec::reset);
         for ((namespace, cluster), health) in clusters.iter() {
-            let own = [("namespace", namespace.as_str()), ("cluster", cluster)];
-            voters.push((labels(&own), health.voters));
-            wanted.push((labels(&own), health.wanted));
+            self.voters.with_label_values(&[namespace, cluster]).set(health.voters);
+            self.replicas.with_label_values(&[namespace, cluster]).set(health.wanted);
             for (condition, holds) in &health.conditions {
-                conditions.push((labels(&[own[0], own[1], ("condition", condition)]), u64::from(*holds)));
+                self.conditions.with_label_values(&[namespace, cluster, condition]).set(i64::from(*holds));
             }
         }
-        family("conclave_cluster_voters", "gauge", "Members that vote.", &voters);
-        family("conclave_cluster_replicas", "gauge", "Members that were asked for.", &wanted);
-        family("conclave_cluster_condition", "gauge", "Conditions of the resource, 1 if true.", &conditions);
-        text
+        TextEncoder::new().encode_to_string(&self.registry.gather())
     }
-}
-
-/// Names of Kubernetes have nothing that would have to be escaped.
-fn labels(pairs: &[(&str, impl Display)]) -> String {
-    let pairs: Vec<_> = pairs.iter().map(|(name, value)| format!("{name}=\"{value}\"")).collect();
-    format!("{{{}}}", pairs.join(","))
 }

@@ -37,7 +37,7 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
 
 fn answer<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (status, body) = match request.uri().path() {
-        "/metrics" => (200, metrics.text()),
+        "/metrics" => metrics.text().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
         // One that waits for its turn is as well as the one that leads.
         "/livez" | "/readyz" => (200, "ok\n".to_owned()),
         _ => (404, "there are /metrics, /livez and /readyz\n".to_owned()),

@@ -7,13 +7,15 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{disk_bytes, serial_of},
-    plan::{Disk, DiskState, MemberId, Serial},
+    manifest::{Names, PEER_URL, disk_bytes, serial_of},
+    plan::{ClusterId, Disk, DiskState, MemberId, Serial},
     resource::{Unreadable, read_id},
 };
 
 /// Label: the id of the member that has run on it.
 pub const MEMBER: &str = "conclave.dev/member";
+/// Label: the ID of that member's cluster.
+pub const CLUSTER_ID: &str = "conclave.dev/cluster-id";
 /// Label: it is kept for people.
 pub const KEPT: &str = "conclave.dev/kept";
 
@@ -29,6 +31,21 @@ pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>,
         .collect()
 }
 
+/// Refuses disks that were copied from another namespace or used with another TLS setting. Their members would contact the
+/// original peers under the original identities.
+pub(super) fn check_origin(names: Names<'_>, claims: &[PersistentVolumeClaim]) -> Result<(), Unreadable> {
+    for claim in claims.iter().filter(|claim| !claim.labels().contains_key(KEPT)) {
+        if let Some(url) = claim
+            .annotations()
+            .get(PEER_URL)
+            .filter(|url| serial_of(&claim.metadata).is_some_and(|serial| names.peer_url(serial) != **url))
+        {
+            return Err(Unreadable::MovedDisk { claim: claim.name_any(), peer_url: url.clone() });
+        }
+    }
+    Ok(())
+}
+
 fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
     let size = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
     let bytes = size.and_then(disk_bytes).ok_or_else(|| Unreadable::Size(claim.name_any()))?;
@@ -39,5 +56,6 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
         _ => DiskState::Sound,
     };
     let member = claim.labels().get(MEMBER).map(|id| read_id(id)).transpose()?.map(MemberId);
-    Ok(Disk { stamp: stamp(&claim.metadata)?, member, bytes, kept: claim.labels().contains_key(KEPT), state })
+    let cluster = claim.labels().get(CLUSTER_ID).map(|id| read_id(id)).transpose()?.map(ClusterId);
+    Ok(Disk { stamp: stamp(&claim.metadata)?, member, cluster, bytes, kept: claim.labels().contains_key(KEPT), state })
 }

@@ -19,11 +19,13 @@ pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silence
     let names = Names::of(cluster);
     let members = led.members.iter().map(|member| {
         let id = MemberId(member.id);
+        let mut listed = listed(led, id, silences);
+        // A replaying member votes but serves no clients, so a rolling restart waits for it.
+        if answers.replaying && answers.infos.contains_key(&id) {
+            listed.stop = Err("another member is replaying its log".to_owned());
+        }
         let serial = member.peer_ur_ls.iter().find_map(|url| names.who(url));
-        (
-            id,
-            Listed { serial, voter: !member.is_learner, started: !member.name.is_empty(), ..listed(led, id, silences) },
-        )
+        (id, Listed { serial, voter: !member.is_learner, started: !member.name.is_empty(), ..listed })
     });
     let info = answers.infos.get(&led.leader);
     Cluster::Led(Roster {
@@ -38,7 +40,7 @@ pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silence
 
 /// All but who it is. Of whom the leader says nothing, nothing good is assumed.
 fn listed(led: &Led, id: MemberId, silences: &Silences) -> Listed {
-    let unknown = || Err("the leader has not said so".to_owned());
+    let unknown = || Err("the leader has not confirmed it".to_owned());
     let (stop, remove) =
         led.verdicts.get(&id).map_or_else(|| (unknown(), unknown()), |said| (said.stop.clone(), said.remove.clone()));
     Listed {

@@ -13,7 +13,7 @@ mod pods;
 mod wanted;
 
 pub use backoff::Backoff;
-pub use disks::{KEPT, MEMBER, disks};
+pub use disks::{CLUSTER_ID, KEPT, MEMBER, disks};
 pub use members::members;
 pub use objects::Objects;
 pub use operations::{is_forgotten, progress_of};

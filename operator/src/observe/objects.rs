@@ -13,7 +13,7 @@ use super::{
 use crate::{
     manifest::{CLIENT_PORT, Names, is_terminal, serial_of},
     members::{Answers, Silences},
-    plan::{Observed, Serial, Wanted},
+    plan::{Observed, Serial, Stage, Wanted},
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser, Unreadable},
 };
 
@@ -62,11 +62,22 @@ impl Objects {
     /// If something cannot be understood.
     pub fn observed(&self, now_s: u64, answers: &Answers, silences: &Silences) -> Result<Observed, Unreadable> {
         let recovery = recovery(&self.cluster, &self.operations, now_s)?;
+        if self.cluster.metadata.deletion_timestamp.is_none() {
+            disks::check_origin(Names::of(&self.cluster), &self.claims)?;
+        }
+        let (status, mut disks) = (status(&self.cluster)?, disks(&self.claims)?);
+        // To adopt a claim that has no cluster ID, take the ID from the member that runs on it.
+        if status.stage == Stage::New && answers.clusters.len() == 1 {
+            for disk in disks.values_mut().filter(|disk| disk.member.is_some_and(|id| answers.infos.contains_key(&id)))
+            {
+                disk.cluster = disk.cluster.or(answers.clusters.first().copied());
+            }
+        }
         Ok(Observed {
             now_s,
             wanted: Wanted { recovery, requests: requests(self), ..wanted(&self.cluster)? },
-            status: status(&self.cluster)?,
-            disks: disks(&self.claims)?,
+            status,
+            disks,
             pods: pods(&self.pods, &self.nodes)?,
             cluster: members(&self.cluster, now_s, answers, silences),
         })

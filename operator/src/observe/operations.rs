@@ -117,31 +117,31 @@ fn recovered(
     let request = read_uid(operation.metadata.uid.as_deref().unwrap_or_default())?;
     let told = |phase, message: &str| (phase, message.to_owned());
     if seen.status.recovered == Some(request) {
-        return Ok(told(Phase::Succeeded, "there is a new cluster; other members join it"));
+        return Ok(told(Phase::Succeeded, "the cluster is recovered; new members are joining it"));
     }
     if let Stage::Recovering { recovery, .. } = seen.status.stage
         && recovery.request == request
     {
-        return Ok(told(Phase::Running, "the survivor becomes a new cluster"));
+        return Ok(told(Phase::Running, "recovering the cluster from the survivor"));
     }
     Ok(if Names::of(cluster).member_called(&asked.survivor).is_none() {
-        told(Phase::Rejected, "the survivor is no member of this cluster; members are called like their Pods")
+        told(Phase::Rejected, "the survivor is not a member of this cluster; use the name of its Pod")
     } else if seen.roster().is_some() {
-        told(Phase::Rejected, "a majority answers, so there is nothing to recover")
+        told(Phase::Rejected, "the cluster has a quorum, so there is nothing to recover")
     } else if is_old(&operation.metadata, seen.now_s) {
         told(Phase::Rejected, VOID)
     } else if seen.wanted.recovery.is_some_and(|wanted| wanted.request != request) {
-        told(Phase::Rejected, "another one was made after it")
+        told(Phase::Rejected, "superseded by a newer recovery")
     } else {
-        told(Phase::Pending, "waiting until nobody has led for `repair.silentSeconds`, so that nobody will")
+        told(Phase::Pending, "waiting until the cluster has had no leader for `repair.silentSeconds`")
     })
 }
 
-const VOID: &str = "it could not begin within an hour; make another one if it is still wanted";
+const VOID: &str = "the operation could not start within an hour; create a new one if it is still needed";
 
 fn done(operation: &ConclaveOperation, request: Option<&Request>, seen: &Observed) -> (Phase, String) {
     let Some(request) = request else {
-        let who = "it names no member of this cluster; members are called like their Pods";
+        let who = "no such member in this cluster; use the name of its Pod";
         return (Phase::Rejected, who.to_owned());
     };
     match answer(seen, request, phase(operation) == Phase::Running) {

@@ -46,7 +46,7 @@ fn rollout(cluster: &ConclaveCluster) -> Rollout {
         return Rollout::Now;
     }
     let name = cluster.name_any();
-    Rollout::Held(format!("waiting for `kubectl annotate ccl {name} --overwrite {ROLL_OUT}={generation}`"))
+    Rollout::Held(format!("approval with `kubectl annotate ccl {name} --overwrite {ROLL_OUT}={generation}`"))
 }
 
 /// # Errors

@@ -2,26 +2,30 @@
 //! back as a member, and a cluster that goes needs no majority to agree.
 
 use super::{
-    observed::{DiskState, Observed},
+    observed::{DiskState, Observed, Retention},
     step::Plan,
 };
 
 pub(super) fn hibernate(seen: &Observed) -> Plan {
-    stop_all(seen, "the cluster hibernates; its disks stay").unwrap_or(Plan::Settled)
+    stop_all(seen, "hibernating the cluster; its disks are kept").unwrap_or(Plan::Settled)
 }
 
 pub(super) fn tear_down(seen: &Observed) -> Plan {
     let disks = || {
-        let why = "the cluster is deleted, and `whenDeleted` says what becomes of its disks";
+        // Retained disks keep their labels, so that a new resource can adopt them.
+        if seen.wanted.when_deleted == Retention::Retain {
+            return None;
+        }
+        let why = "deleting the disks, as `storage.whenDeleted` requests";
         let next = seen.disks.keys().find_map(|serial| seen.let_go(*serial, seen.wanted.when_deleted, why));
         let leaving = || seen.disks.iter().find(|(_, disk)| disk.state == DiskState::Leaving);
         next.or_else(|| leaving().map(|(serial, _)| Plan::wait(format!("the disk of {serial} to be deleted"))))
     };
-    stop_all(seen, "the cluster is deleted").or_else(disks).unwrap_or(Plan::Settled)
+    stop_all(seen, "the cluster is being deleted").or_else(disks).unwrap_or(Plan::Settled)
 }
 
 /// None when no Pod is left.
 fn stop_all(seen: &Observed, why: &str) -> Option<Plan> {
     let next = seen.pods.keys().find_map(|serial| seen.delete_pod(*serial, why));
-    next.or_else(|| seen.pods.keys().next().map(|serial| Plan::wait(format!("the Pod of {serial} to go"))))
+    next.or_else(|| seen.pods.keys().next().map(|serial| Plan::wait(format!("the Pod of {serial} to terminate"))))
 }

@@ -6,20 +6,12 @@ use super::{
     upkeep,
 };
 
-/// Disks that are there before there was a cluster hold somebody's data: of a resource that was deleted and made again, or
-/// restored without its status. To begin beside them would show an empty store to clients who had a full one.
+/// Chooses the seed of a cluster that has no disks.
 pub(super) fn begin(seen: &Observed) -> Plan {
-    if let Some(serial) = seen.disks.keys().next() {
-        return Plan::blocked(
-            Reason::DisksOfBefore,
-            format!("there is no cluster yet, but the disk of {serial} is there"),
-            "give this cluster another name; or, if nobody needs what is on these disks, delete their claims",
-        );
-    }
     let seed = seen.status.next_serial;
     let (next_serial, stage) = (Serial(seed.0 + 1), Stage::Founding { seed });
     let status = Status { next_serial, stage, ..seen.status.clone() };
-    Plan::act(Step::Note(status), format!("{seed} is to begin the cluster; the others join it one by one"))
+    Plan::act(Step::Note(status), format!("{seed} will bootstrap the cluster; the others join one at a time"))
 }
 
 pub(super) fn go_on(seen: &Observed, seed: Serial) -> Plan {
@@ -29,31 +21,38 @@ pub(super) fn go_on(seen: &Observed, seed: Serial) -> Plan {
     match seen.disks.get(&seed).map(|disk| disk.state) {
         None => {
             let bytes = seen.wanted.disk_bytes;
-            return Plan::act(Step::CreateDisk { serial: seed, bytes }, format!("{seed} needs a disk to begin on"));
+            return Plan::act(Step::CreateDisk { serial: seed, bytes }, format!("creating the disk of {seed}"));
         }
-        Some(DiskState::Leaving) => return Plan::wait("the seed's disk to be deleted"),
+        Some(DiskState::Leaving) => return Plan::wait("the first member's disk to be deleted"),
         // Nothing was ever served from it.
         Some(DiskState::Lost) => {
-            let gone = seen.let_go(seed, Retention::Delete, "the seed's disk was lost before anything was on it");
-            return gone.unwrap_or_else(|| Plan::wait("the seed's disk to be deleted"));
+            let gone = seen.let_go(
+                seed,
+                Retention::Delete,
+                "the first member's disk was lost before the cluster served clients",
+            );
+            return gone.unwrap_or_else(|| Plan::wait("the first member's disk to be deleted"));
         }
         Some(DiskState::Sound) => {}
     }
     let Some(pod) = seen.pods.get(&seed) else {
-        return Plan::act(Step::CreatePod { serial: seed, mode: Mode::Found }, format!("{seed} begins the cluster"));
+        return Plan::act(
+            Step::CreatePod { serial: seed, mode: Mode::Found },
+            format!("bootstrapping the cluster with {seed}"),
+        );
     };
     if pod.state == PodState::Refused {
         return Plan::blocked(
             Reason::BootstrapFailed,
-            "the seed cannot begin the cluster",
-            "read its log; if nobody needs what is on the disk, delete this resource and its claims, and make it again",
+            "the first member cannot bootstrap the cluster",
+            "check its log; to start over, delete this resource and its claims, then create it again",
         );
     }
     if pod.state == PodState::Waiting && seen.is_of_before(pod) {
-        let again = seen.delete_pod(seed, "the seed's Pod does not run, and another one is asked for by now");
-        return again.unwrap_or_else(|| Plan::wait("the seed's Pod to be deleted"));
+        let again = seen.delete_pod(seed, "the first member's Pod is outdated and not running");
+        return again.unwrap_or_else(|| Plan::wait("the first member's Pod to be deleted"));
     }
-    latch(seen, seed, seen.status.recovered).unwrap_or_else(|| Plan::wait(format!("{seed} to begin the cluster")))
+    latch(seen, seed, seen.status.recovered).unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
 }
 
 /// Notes the id of the cluster in which this member has the only vote (a learner may have come by a call that was late), and before that on its disk who has run there. From here on the
@@ -64,8 +63,11 @@ pub(super) fn latch(seen: &Observed, only: Serial, recovered: Option<u128>) -> O
     else {
         return Some(Plan::blocked(
             Reason::NotAlone,
-            format!("{only} was to be alone in a new cluster, and one of {} members answers", roster.members.len()),
-            "find out who else uses this cluster's addresses (`conclavectl member list`)",
+            format!(
+                "{only} should be the only member of a new cluster, but a cluster of {} members responds",
+                roster.members.len()
+            ),
+            "check whether another cluster uses these addresses (`conclavectl member list`)",
         ));
     };
     if let Some(mark) = seen.mark_disk(only, id) {
@@ -73,5 +75,5 @@ pub(super) fn latch(seen: &Observed, only: Serial, recovered: Option<u128>) -> O
     }
     let stage = Stage::Running { cluster: roster.cluster, operation: None };
     let status = Status { stage, recovered, ..seen.status.clone() };
-    Some(Plan::act(Step::Note(status), format!("cluster {:x} has begun; nobody begins one again", roster.cluster.0)))
+    Some(Plan::act(Step::Note(status), format!("cluster {:x} is bootstrapped", roster.cluster.0)))
 }

@@ -28,6 +28,7 @@
 //! 4. A majority that is lost stays lost until a person names the survivor (`recovery`).
 //! 5. What people want done once is done beside all that, one thing after the other (`requests`).
 //! 6. It hibernates, or ends (`ending`); disks are deleted only if that was asked for.
+//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
 //!
 //! Beside it two smaller answers: how many voters an eviction must leave (`budget`), and how an authority for certificates is
 //! exchanged (`trust`).
@@ -40,6 +41,7 @@ mod observed;
 mod step;
 mod trust;
 
+mod adoption;
 mod budget;
 mod ending;
 mod founding;
@@ -65,14 +67,15 @@ pub use trust::{Authority, Papers, Rotation, Trust, rotate};
 pub fn plan(seen: &Observed) -> Plan {
     let plan = match (&seen.wanted.life, &seen.status.stage) {
         (Life::Deleted, _) => ending::tear_down(seen),
-        (Life::Paused, _) => Plan::wait("paused: nothing is touched until `paused` is false"),
+        (Life::Paused, _) => Plan::wait("`paused` to be set to false"),
         (Life::Hibernating, _) => ending::hibernate(seen),
         (Life::Running, _) if seen.wanted.replicas == 0 => Plan::blocked(
             Reason::NoReplicas,
-            "a cluster of no members was asked for",
+            "`replicas` is 0",
             "set `replicas` to 1, 3 or 5; to stop all Pods and keep the data, set `hibernate`",
         ),
-        (Life::Running, Stage::New) => founding::begin(seen),
+        (Life::Running, Stage::New) if seen.disks.is_empty() => founding::begin(seen),
+        (Life::Running, Stage::New) => adoption::adopt(seen),
         (Life::Running, Stage::Founding { seed }) => founding::go_on(seen, *seed),
         (Life::Running, Stage::Recovering { recovery, lost, remade }) => {
             recovery::go_on(seen, *recovery, *lost, *remade)

@@ -35,11 +35,11 @@ impl fmt::Display for Serial {
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lead(serial) => write!(f, "{serial} is to lead"),
-            Self::Restart(old) if old.is_empty() => write!(f, "the last Pod was exchanged, and its member comes back"),
-            Self::Restart(old) => write!(f, "Pods that are still to be exchanged: {}", old.len()),
-            Self::Replace(serial) => write!(f, "another member takes the place of {serial}"),
-            Self::Compact(revision) => write!(f, "history before revision {revision} is to go"),
+            Self::Lead(serial) => write!(f, "transferring leadership to {serial}"),
+            Self::Restart(old) if old.is_empty() => write!(f, "waiting for the last restarted member to rejoin"),
+            Self::Restart(old) => write!(f, "Pods left to restart: {}", old.len()),
+            Self::Replace(serial) => write!(f, "replacing {serial}"),
+            Self::Compact(revision) => write!(f, "compacting history before revision {revision}"),
         }
     }
 }
@@ -185,6 +185,8 @@ pub struct Disk {
     pub stamp: Stamp,
     /// Which member has run on it, as its label says. Nobody else ever will.
     pub member: Option<MemberId>,
+    /// The cluster of that member. Older operators did not record it.
+    pub cluster: Option<ClusterId>,
     /// Asked for; that the file system has grown is the provisioner's affair.
     pub bytes: u64,
     /// Its label says that it is kept for people, and no member runs on it.

@@ -15,8 +15,8 @@ pub(super) fn go_on(run: &Run<'_>) -> Option<Plan> {
         Kind::Add { serial, instead_of } => add(run, serial, instead_of, operation.since_s),
         Kind::Remove { member } => remove(run, member, overdue),
         Kind::Restart { serial, pod } => restart(run, serial, pod, overdue),
-        Kind::Quiet if overdue => run.end("whatever was under way has arrived"),
-        Kind::Quiet => Plan::wait("calls that may still be under way"),
+        Kind::Quiet if overdue => run.end("requests of the abandoned operation can no longer arrive"),
+        Kind::Quiet => Plan::wait("requests of the abandoned operation to time out"),
     })
 }
 
@@ -26,9 +26,9 @@ fn add(run: &Run<'_>, serial: Serial, instead_of: Option<MemberId>, since_s: u64
     let seen = run.seen;
     let Some((id, member)) = run.roster.find(serial) else {
         if seen.disks.contains_key(&serial) || seen.pods.contains_key(&serial) {
-            return run.end(format!("{serial} was removed by somebody while it joined; another one will come"));
+            return run.end(format!("{serial} was removed while joining; a new member will be added"));
         }
-        let add = Plan::act(Step::AddLearner { serial }, format!("{serial} is to join, without a vote at first"));
+        let add = Plan::act(Step::AddLearner { serial }, format!("adding {serial} as a learner"));
         return add.only_if(Guard::Unused(serial));
     };
     if member.voter {
@@ -37,71 +37,69 @@ fn add(run: &Run<'_>, serial: Serial, instead_of: Option<MemberId>, since_s: u64
     let disk = seen.disks.get(&serial);
     let refused = seen.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Refused);
     if refused || disk.map_or(member.started, |disk| disk.state != DiskState::Sound) {
-        return run.begin(Kind::Remove { member: id }, format!("{serial} lost its disk before it had a vote"));
+        return run.begin(Kind::Remove { member: id }, format!("{serial} lost its disk before it was promoted"));
     }
     if instead_of.is_none() && run.roster.voters().count() >= run.wants() {
-        return run.begin(Kind::Remove { member: id }, format!("{serial} is not asked for any more"));
+        return run.begin(Kind::Remove { member: id }, format!("{serial} is no longer needed"));
     }
     let Some(disk) = disk else {
         let bytes = seen.wanted.disk_bytes;
-        return Plan::act(Step::CreateDisk { serial, bytes }, format!("{serial} needs a disk"));
+        return Plan::act(Step::CreateDisk { serial, bytes }, format!("creating the disk of {serial}"));
     };
     if member.ready && run.is_steady(member) && disk.member == Some(id) {
         return match instead_of.filter(|old| run.roster.members.contains_key(old)) {
-            Some(old) => Plan::act(
-                Step::Replace { old, new: id },
-                format!("{serial} has the data, and takes the lost one's vote"),
-            ),
-            None => Plan::act(Step::Promote { member: id }, format!("{serial} has the data, and gets a vote")),
+            Some(old) => {
+                Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
+            }
+            None => Plan::act(Step::Promote { member: id }, format!("{serial} has caught up and becomes a voter")),
         };
     }
-    repair::give_up_learner(run, serial, id, since_s)
-        .unwrap_or_else(|| Plan::wait(format!("{serial} to have the data")))
+    repair::give_up_learner(run, serial, id, since_s).unwrap_or_else(|| Plan::wait(format!("{serial} to catch up")))
 }
 
 /// Its Pod and its disk are leftovers from then on.
 fn remove(run: &Run<'_>, id: MemberId, overdue: bool) -> Plan {
     if !run.roster.members.contains_key(&id) {
-        return run.end(format!("member {:x} has left", id.0));
+        return run.end(format!("member {:x} was removed", id.0));
     }
     match run.roster.may_remove(id) {
         Ok(()) => run.hand_over(id).unwrap_or_else(|| {
             let step = Step::RemoveMember { member: id };
-            Plan::act(step, format!("the cluster goes on without member {:x}", id.0)).only_if(Guard::MayRemove(id))
+            Plan::act(step, format!("removing member {:x}", id.0)).only_if(Guard::MayRemove(id))
         }),
         Err(why) if overdue => give_up(run, &why),
-        Err(why) => Plan::wait(format!("the cluster to be able to do without member {:x}: {why}", id.0)),
+        Err(why) => Plan::wait(format!("a quorum without member {:x}: {why}", id.0)),
     }
 }
 
 /// The very Pod that was noted is deleted, or none: a call that comes late finds another one, or the same in another version.
 fn restart(run: &Run<'_>, serial: Serial, noted: Stamp, overdue: bool) -> Plan {
-    let Some((id, member)) = run.roster.find(serial) else { return run.end(format!("{serial} is no member any more")) };
+    let Some((id, member)) = run.roster.find(serial) else { return run.end(format!("{serial} is no longer a member")) };
     // The noted Pod is as good as gone, so no call that is under way can do anything.
-    let go_on = |why: String| if overdue { run.end(format!("goes on without it: {why}")) } else { Plan::wait(why) };
+    let go_on = |why: String| if overdue { run.end(format!("timed out waiting for {why}")) } else { Plan::wait(why) };
     let pod = run.seen.pods.get(&serial);
     let Some(old) = pod.filter(|pod| pod.stamp.uid == noted.uid) else {
         let is_back = member.is_heard() && pod.is_some_and(|pod| pod.state == PodState::Running);
-        return if is_back { run.end(format!("{serial} is back")) } else { go_on(format!("{serial} to come back")) };
+        return if is_back { run.end(format!("{serial} has rejoined")) } else { go_on(format!("{serial} to rejoin")) };
     };
     if old.state == PodState::Leaving {
         let force = run.seen.delete_pod(serial, format!("the node of {serial} is gone"));
-        return force.unwrap_or_else(|| go_on(format!("the old Pod of {serial} to go")));
+        return force.unwrap_or_else(|| go_on(format!("the old Pod of {serial} to terminate")));
     }
     if old.stamp != noted {
-        return run.end(format!("the Pod of {serial} has changed since it was to be exchanged; it is looked at anew"));
+        return run.end(format!("the Pod of {serial} changed after its restart was planned; planning again"));
     }
     match run.roster.may_stop(id) {
         Ok(()) => run.hand_over(id).unwrap_or_else(|| {
-            let delete = Plan::act(Step::DeletePod { serial, force: false }, format!("{serial} gets a new Pod"));
+            let delete = Plan::act(Step::DeletePod { serial, force: false }, format!("restarting {serial}"));
             delete.only_if(Guard::Pod(serial, noted)).only_if(Guard::MayStop(id))
         }),
         Err(why) if overdue => give_up(run, &why),
-        Err(why) => Plan::wait(format!("the cluster to be able to do without {serial} for a while: {why}")),
+        Err(why) => Plan::wait(format!("a quorum without {serial}: {why}")),
     }
 }
 
 /// Its last call may have been made a moment ago, however old the note is. So nothing is done for as long as a call can take.
 fn give_up(run: &Run<'_>, why: &str) -> Plan {
-    run.begin(Kind::Quiet, format!("given up for now: {why}"))
+    run.begin(Kind::Quiet, format!("operation postponed: {why}"))
 }

@@ -23,13 +23,12 @@ pub(super) fn begin(seen: &Observed, lost: ClusterId) -> Option<Plan> {
     if !may_survive(seen, survivor) {
         return Some(Plan::blocked(
             Reason::NoSuchSurvivor,
-            format!("{survivor} was named as the survivor, and has no disk on which a member has run"),
-            "request the recovery with another one: `conclavectl debug hard-state` shows whose log is the newest. If there is none, \
-             restore a backup into a new cluster",
+            format!("the survivor, {survivor}, has no disk with member data"),
+            "choose another survivor (`conclavectl debug hard-state` shows which log is newest), or restore a backup into a new cluster",
         ));
     }
     let stage = Stage::Recovering { recovery, lost, remade: false };
-    Some(seen.enter(stage, format!("no majority is left, and {survivor} was named as the survivor")))
+    Some(seen.enter(stage, format!("the quorum is lost; recovering from {survivor}")))
 }
 
 fn may_survive(seen: &Observed, serial: Serial) -> bool {
@@ -52,7 +51,7 @@ pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade
         let stage = Stage::Running { cluster: lost, operation };
         return seen.enter(
             stage,
-            format!("{survivor} does not become a new cluster: the old one leads, or another survivor is needed"),
+            format!("recovery from {survivor} cancelled: the old cluster has a leader, or another survivor is needed"),
         );
     }
     if let Some(plan) = stop_others(seen, survivor) {
@@ -63,23 +62,27 @@ pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade
     }
     let Some(pod) = seen.pods.get(&survivor) else {
         let mode = if remade { Mode::Resume(None) } else { Mode::Recover };
-        let why = if remade { "the new cluster starts" } else { "its folder is made into a new cluster" };
+        let why =
+            if remade { "starting the recovered cluster" } else { "converting the survivor's data into a new cluster" };
         return Plan::act(Step::CreatePod { serial: survivor, mode }, why).only_if(Guard::OnlyPod(survivor));
     };
     match (pod.mode, pod.state, remade) {
-        (Mode::Recover, PodState::Done, false) => {
-            seen.enter(Stage::Recovering { recovery, lost, remade: true }, format!("{survivor} holds a new cluster"))
-        }
+        (Mode::Recover, PodState::Done, false) => seen.enter(
+            Stage::Recovering { recovery, lost, remade: true },
+            format!("the data of {survivor} was converted into a new cluster"),
+        ),
         (Mode::Recover, PodState::Refused, false) => Plan::blocked(
             Reason::RecoveryFailed,
-            format!("{survivor} cannot become a new cluster"),
+            format!("cannot recover the cluster from {survivor}"),
             "read the log of its Pod; then request the recovery with another survivor, or restore a backup into a new cluster",
         ),
-        (Mode::Recover, PodState::Waiting | PodState::Running, false) => Plan::wait(format!("{survivor} to be remade")),
+        (Mode::Recover, PodState::Waiting | PodState::Running, false) => {
+            Plan::wait(format!("the recovery Pod of {survivor} to finish"))
+        }
         (Mode::Resume(None), _, true) => settle(seen, recovery),
         _ => {
-            let next = seen.delete_pod(survivor, "another Pod is needed for what comes next");
-            next.unwrap_or_else(|| Plan::wait(format!("the Pod of {survivor} to go")))
+            let next = seen.delete_pod(survivor, "the next recovery step needs a new Pod");
+            next.unwrap_or_else(|| Plan::wait(format!("the Pod of {survivor} to terminate")))
         }
     }
 }
@@ -87,11 +90,11 @@ pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade
 /// None when nobody but the survivor is left.
 fn stop_others(seen: &Observed, survivor: Serial) -> Option<Plan> {
     let others = || seen.pods.keys().copied().filter(|serial| *serial != survivor);
-    let why = |serial: Serial| format!("{serial} may not come back beside the new cluster");
+    let why = |serial: Serial| format!("stopping {serial} so that the old cluster cannot return");
     others().find_map(|serial| seen.delete_pod(serial, why(serial))).or_else(|| {
         let left = others().next()?;
         let unless = "if its node never comes back, delete the node or mark it as out of service";
-        Some(Plan::wait(format!("the Pod of {left} to go; {unless}")))
+        Some(Plan::wait(format!("the Pod of {left} to terminate; {unless}")))
     })
 }
 
@@ -102,7 +105,7 @@ fn settle(seen: &Observed, recovery: Recovery) -> Plan {
     }
     let mut others = seen.disks.keys().copied().filter(|serial| *serial != survivor);
     let keep =
-        |serial: Serial| seen.let_go(serial, Retention::Retain, format!("what {serial} holds is kept for people"));
+        |serial: Serial| seen.let_go(serial, Retention::Retain, format!("keeping the disk of {serial} for inspection"));
     let latch = || founding::latch(seen, survivor, Some(recovery.request));
     others.find_map(keep).or_else(latch).unwrap_or_else(|| Plan::wait(format!("{survivor} to lead the new cluster")))
 }

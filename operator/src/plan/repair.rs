@@ -28,13 +28,13 @@ fn loss(run: &Run<'_>, member: &Listed) -> Option<Loss> {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
     }
     if seen.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Refused) {
-        return Some(Loss::Proven(format!("the disk of {serial} does not hold what it held")));
+        return Some(Loss::Proven(format!("the disk of {serial} no longer holds its data")));
     }
     if member.corrupt {
         return Some(Loss::Proven(format!("the data of {serial} differs from the others'")));
     }
     member.silent_since_s.filter(|since_s| seen.has_passed(*since_s, seen.wanted.patience_s))?;
-    Some(Loss::Suspected(format!("{serial} has been silent for more than {} s", seen.wanted.patience_s)))
+    Some(Loss::Suspected(format!("{serial} has been unreachable for more than {} s", seen.wanted.patience_s)))
 }
 
 fn may_suspect(run: &Run<'_>) -> bool {
@@ -55,9 +55,9 @@ pub(super) fn replace_lost(run: &Run<'_>) -> Option<Plan> {
         return None;
     }
     run.roster.voters().find_map(|(id, member)| match loss(run, member)? {
-        Loss::Proven(why) => Some(run.begin_adding(Some(id), false, format!("{why}; another member takes its place"))),
+        Loss::Proven(why) => Some(run.begin_adding(Some(id), false, format!("{why}; replacing the member"))),
         Loss::Suspected(why) if may_suspect(run) => {
-            Some(run.begin_adding(Some(id), true, format!("{why}; another member takes its place")))
+            Some(run.begin_adding(Some(id), true, format!("{why}; replacing the member")))
         }
         Loss::Suspected(_) => None,
     })
@@ -69,18 +69,18 @@ pub(super) fn not_replaced(run: &Run<'_>) -> Option<Plan> {
         Some(Loss::Proven(why) | Loss::Suspected(why)) if !run.seen.wanted.repair => Some(Plan::blocked(
             Reason::RepairDisabled,
             why,
-            "bring it back, or set `repair.replace` to true: another member then takes its place",
+            "bring the member back, or set `repair.replace` to true to replace it",
         )),
         Some(Loss::Proven(why) | Loss::Suspected(why)) if !template_works(run) => Some(Plan::blocked(
             Reason::PodsDoNotStart,
-            format!("{why}, and no Pod of the template that is asked for runs well"),
-            "look at the events of its Pod, and correct image, resources or scheduling; the other members go on as they are",
+            format!("{why}, and no Pod with the current specification is healthy"),
+            "check the Pod's events, and correct the image, resources or scheduling; the other members are left running",
         )),
         Some(Loss::Proven(why) | Loss::Suspected(why)) => {
-            Some(Plan::wait(format!("{why}; another one was given up on suspicion within the hour, so it may take its time")))
+            Some(Plan::wait(format!("the replacement limit: {why}, but another unreachable member was replaced within the hour")))
         }
         None if member.is_heard() => None,
-        None => Some(Plan::wait("a member that is silent to come back, or to be silent for longer")),
+        None => Some(Plan::wait("an unreachable member to return, or to exceed `repair.silentSeconds`")),
     })
 }
 
@@ -89,7 +89,7 @@ pub(super) fn give_up_learner(run: &Run<'_>, serial: Serial, id: MemberId, since
     let time_s = run.seen.wanted.patience_s + run.roster.db_bytes / SLOWEST_COPY_BYTES_PER_S;
     (run.seen.has_passed(since_s, time_s) && may_suspect(run)).then(|| {
         let status = Status { suspected_s: Some(run.seen.now_s), ..run.seen.status.clone() };
-        let why = format!("{serial} has not caught up in {time_s} s; another one will be tried");
+        let why = format!("{serial} has not caught up in {time_s} s; retrying with a new member");
         run.note(Some(Kind::Remove { member: id }), status, why)
     })
 }

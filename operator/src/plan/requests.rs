@@ -30,7 +30,7 @@ pub fn answer(seen: &Observed, request: &Request, begun: bool) -> Answer {
         return if begun { Answer::Runs } else { Answer::Waits("the cluster to have a leader".to_owned()) };
     };
     if !begun && seen.wanted.life != Life::Running {
-        return Answer::Waits("the cluster to be looked after again: it is paused, or hibernates".to_owned());
+        return Answer::Waits("the cluster to be resumed; it is paused or hibernated".to_owned());
     }
     if begun && is_done(roster, operation.as_ref(), request) {
         return Answer::Done;
@@ -60,16 +60,16 @@ fn objection(seen: &Observed, roster: &Roster, request: &Request) -> Result<(), 
     match request {
         Request::Lead(serial) => match voter(roster, *serial).map_err(Answer::Refused)? {
             (_, member) if member.is_heard() => Ok(()),
-            _ => refused(format!("{serial} is silent, so it cannot lead")),
+            _ => refused(format!("{serial} is unreachable, so it cannot lead")),
         },
         Request::Restart(old) if old.is_empty() => refused("there is no such Pod".to_owned()),
         Request::Restart(old) => old.iter().try_for_each(|serial| {
             let (id, _) = roster.find(*serial).ok_or_else(|| Answer::Refused(no_member(*serial)))?;
             if seen.pods.get(serial).is_some_and(|pod| pod.state == PodState::Refused) {
-                return refused(format!("{serial} refuses to run on its disk, and would again; replace it"));
+                return refused(format!("{serial} cannot start from its disk, so a restart will not help; replace it"));
             }
             // Often only for a moment: a leader that has just begun does not know yet how far the others are.
-            let needed = |why| Answer::Waits(format!("the cluster to be able to do without {serial}: {why}"));
+            let needed = |why| Answer::Waits(format!("a quorum without {serial}: {why}"));
             roster.may_stop(id).map_err(needed)
         }),
         Request::Replace(serial) => voter(roster, *serial).map(drop).map_err(Answer::Refused),
@@ -82,7 +82,7 @@ fn objection(seen: &Observed, roster: &Roster, request: &Request) -> Result<(), 
 
 fn voter(roster: &Roster, serial: Serial) -> Result<(MemberId, &Listed), String> {
     let (id, member) = roster.find(serial).ok_or_else(|| no_member(serial))?;
-    if member.voter { Ok((id, member)) } else { Err(format!("{serial} has no vote yet")) }
+    if member.voter { Ok((id, member)) } else { Err(format!("{serial} is still a learner")) }
 }
 
 fn no_member(serial: Serial) -> String {
@@ -92,7 +92,7 @@ fn no_member(serial: Serial) -> String {
 /// What is said when nothing can be done for one that is not done.
 pub(super) fn not_done(run: &Run<'_>) -> Option<Plan> {
     let open = run.seen.wanted.requests.iter().any(|request| answer(run.seen, request, true) == Answer::Runs);
-    open.then(|| Plan::wait("all members to be well before what somebody asked for goes on"))
+    open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
 /// As if it were lost, but it keeps its vote until the new one has the data. Who is well is not given up for a template on which
@@ -102,14 +102,14 @@ pub(super) fn replace(run: &Run<'_>) -> Option<Plan> {
         Request::Replace(serial) => Some((*serial, voter(run.roster, *serial).ok()?.0)),
         _ => None,
     })?;
-    let why = format!("somebody wants another member in the place of {serial}");
+    let why = format!("replacing {serial} on request");
     repair::template_works(run).then(|| run.begin_adding(Some(id), false, why))
 }
 
 pub(super) fn compact(run: &Run<'_>) -> Option<Plan> {
     run.seen.wanted.requests.iter().find_map(|request| match *request {
         Request::Compact(revision) if run.roster.compacted < revision => {
-            Some(Plan::act(Step::Compact { revision }, format!("history before revision {revision} is to go")))
+            Some(Plan::act(Step::Compact { revision }, format!("compacting history before revision {revision}")))
         }
         _ => None,
     })
@@ -124,6 +124,6 @@ pub(super) fn lead(run: &Run<'_>) -> Option<Plan> {
     })?;
     let (to, _) =
         voter(run.roster, serial).ok().filter(|(id, member)| *id != run.roster.leader && member.is_heard())?;
-    let lead = Plan::act(Step::MoveLeader { to }, format!("somebody wants {serial} to lead"));
+    let lead = Plan::act(Step::MoveLeader { to }, format!("transferring leadership to {serial} on request"));
     Some(lead.only_if(Guard::AskedToLead(serial)))
 }

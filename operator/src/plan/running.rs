@@ -1,6 +1,7 @@
 //! A cluster that is there: the order in which its affairs are seen to.
 
 use super::{
+    adoption,
     observed::{
         Cluster, ClusterId, Kind, Listed, MemberId, Mode, Observed, Operation, Pod, PodState, Rollout, Roster, Serial,
         Stage, Status,
@@ -19,6 +20,7 @@ pub(super) struct Run<'a> {
 
 /// The first that has something to say decides. What can fail for good without harm comes last, so that it holds nothing up.
 const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
+    |run| adoption::check_addresses(run.seen, run.roster),
     upkeep::mark_disks,
     operation::go_on,
     upkeep::clear,
@@ -53,9 +55,8 @@ fn split(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
     let ids = ids.iter().map(|id| format!("{:x}", id.0)).collect::<Vec<_>>().join(", ");
     Plan::blocked(
         Reason::SplitBrain,
-        format!("this is cluster {:x}, and members of {ids} answer", cluster.0),
-        "nothing is touched; see which members are of which cluster (`conclavectl endpoint status --cluster`), and stop those \
-         that do not belong here",
+        format!("expected cluster {:x}, but members of {ids} respond", cluster.0),
+        "the operator changes nothing; find the members of other clusters (`conclavectl endpoint status --cluster`) and stop them",
     )
 }
 
@@ -67,9 +68,12 @@ fn silent(seen: &Observed, since_s: u64) -> Plan {
     let runs = seen.pods.values().filter(|pod| pod.state == PodState::Running).count();
     Plan::blocked(
         Reason::QuorumLost,
-        format!("nobody leads, and {runs} of {} Pods run; no member is added, removed or replaced", seen.disks.len()),
-        "bring back the nodes and disks of a majority. If they are gone for good: request the recovery `recoverQuorum`, which \
-         makes a new cluster out of one member that is left and loses what only the others had",
+        format!(
+            "there is no leader, and {runs} of {} Pods are running; membership changes are suspended",
+            seen.disks.len()
+        ),
+        "bring back the nodes and disks of a majority. Only if they are lost permanently, run the \
+             `recoverQuorum` operation, which loses the writes that the survivor lacks",
     )
 }
 
@@ -102,7 +106,7 @@ impl Run<'_> {
     pub(super) fn hand_over(&self, from: MemberId) -> Option<Plan> {
         let others = self.roster.voters().filter(|(id, member)| *id != from && member.is_heard());
         let (to, _) = others.min_by_key(|(id, member)| (member.lag, *id)).filter(|_| self.roster.leader == from)?;
-        Some(Plan::act(Step::MoveLeader { to }, format!("member {:x} leads, and is about to go", from.0)))
+        Some(Plan::act(Step::MoveLeader { to }, format!("transferring leadership before member {:x} stops", from.0)))
     }
 
     pub(super) fn begin(&self, kind: Kind, why: impl Into<String>) -> Plan {
@@ -111,7 +115,7 @@ impl Run<'_> {
 
     /// With a serial that nobody had.
     pub(super) fn begin_adding(&self, instead_of: Option<MemberId>, suspected: bool, why: impl Into<String>) -> Plan {
-        let serial = self.seen.status.next_serial;
+        let serial = adoption::unused_serial(self.seen);
         let mut status = Status { next_serial: Serial(serial.0 + 1), ..self.seen.status.clone() };
         if suspected {
             status.suspected_s = Some(self.seen.now_s);
@@ -135,22 +139,22 @@ impl Run<'_> {
             return Plan::blocked(
                 Reason::UnknownMember,
                 format!("member {:x} was not added by the operator", id.0),
-                "remove it (`conclavectl member remove`) if nobody needs it; the operator never does",
+                "remove it with `conclavectl member remove` if it is not needed",
             );
         }
         if let Some(plan) = repair::not_replaced(self).or_else(|| requests::not_done(self)) {
             return plan;
         }
         if self.roster.voters().count() != self.wants() {
-            return Plan::wait("enough members to be well before their number changes");
+            return Plan::wait("enough members to be healthy before scaling");
         }
         if self.seen.pods.values().any(|pod| self.is_outdated(pod)) {
             return Plan::wait(match &self.seen.wanted.rollout {
-                Rollout::Held(until) => format!("{until}; then Pods of the old template are exchanged"),
-                Rollout::Now => "all other members to be well before the next Pod is exchanged".to_owned(),
+                Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
+                Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
             });
         }
         let leaving = self.seen.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);
-        leaving.map_or(Plan::Settled, |(serial, _)| Plan::wait(format!("the Pod of {serial} to go")))
+        leaving.map_or(Plan::Settled, |(serial, _)| Plan::wait(format!("the Pod of {serial} to terminate")))
     }
 }

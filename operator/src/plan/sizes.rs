@@ -20,7 +20,7 @@ pub(super) fn shrink(run: &Run<'_>) -> Option<Plan> {
     let (id, _) = ours.max_by_key(|&(id, member)| {
         (!run.is_steady(member), in_zone_of(member), id != run.roster.leader, member.serial)
     })?;
-    Some(run.begin(Kind::Remove { member: id }, format!("{} members were asked for", run.wants())))
+    Some(run.begin(Kind::Remove { member: id }, format!("scaling to {} members", run.wants())))
 }
 
 /// One Pod that is not as it was asked for, or that somebody wants exchanged: who is silent first, then who lacks most, the leader
@@ -48,18 +48,18 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
 fn why_restart(run: &Run<'_>, serial: Serial, pod: &Pod) -> Option<&'static str> {
     if pod.mode == Mode::Found {
         // It can wait for nobody, and nobody is let in before.
-        return Some("has begun the cluster, and may not do so again");
+        return Some("restarts without its bootstrap flags");
     }
     if run.seen.is_to_restart(serial) {
-        return Some("is to be restarted");
+        return Some("restarts on request");
     }
     let is_time = run.is_outdated(pod) && run.seen.wanted.rollout == Rollout::Now;
-    is_time.then_some("runs another template than was asked for")
+    is_time.then_some("restarts because its Pod is outdated")
 }
 
 /// One voter more, as long as there are fewer than were asked for. That somebody is not well is no reason against it.
 pub(super) fn grow(run: &Run<'_>) -> Option<Plan> {
     let founding = run.seen.pods.values().any(|pod| pod.mode == Mode::Found);
     let wanted = run.roster.voters().count() < run.wants() && !founding;
-    wanted.then(|| run.begin_adding(None, false, format!("{} members were asked for", run.wants())))
+    wanted.then(|| run.begin_adding(None, false, format!("scaling to {} members", run.wants())))
 }

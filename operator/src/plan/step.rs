@@ -1,7 +1,7 @@
 //! What the planner answers: one step, with what must still be true when it is taken.
 
 use super::observed::{
-    DiskState, MemberId, Mode, Observed, PodState, Request, Retention, Serial, Stage, Stamp, Status,
+    ClusterId, DiskState, MemberId, Mode, Observed, PodState, Request, Retention, Serial, Stage, Stamp, Status,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -88,6 +88,7 @@ pub enum Step {
     /// Labels the disk with the member that runs on it.
     MarkDisk {
         serial: Serial,
+        cluster: ClusterId,
         member: MemberId,
     },
     GrowDisk {
@@ -236,9 +237,11 @@ impl Observed {
 
     /// Labels the disk with the member that runs on it, if it does not say so.
     pub(super) fn mark_disk(&self, serial: Serial, member: MemberId) -> Option<Plan> {
-        let disk = self.disks.get(&serial).filter(|disk| disk.member != Some(member))?;
-        let why = format!("{serial} runs on this disk, and nobody else ever will");
-        Some(Plan::act(Step::MarkDisk { serial, member }, why).only_if(Guard::Disk(serial, disk.stamp)))
+        let cluster = self.roster()?.cluster;
+        let disk =
+            self.disks.get(&serial).filter(|disk| (disk.cluster, disk.member) != (Some(cluster), Some(member)))?;
+        let why = format!("recording the identity of {serial} on its disk");
+        Some(Plan::act(Step::MarkDisk { serial, cluster, member }, why).only_if(Guard::Disk(serial, disk.stamp)))
     }
 
     /// Writes the status with another stage.

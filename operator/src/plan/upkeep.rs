@@ -1,7 +1,7 @@
 //! What is put right whenever it is seen: Pods that are missing, disks that do not say whose they are, what members left behind.
 
 use super::{
-    observed::{DiskState, Kind, Mode, Observed, Pod, PodState, Roster, Serial},
+    observed::{DiskState, Kind, Mode, Observed, Pod, PodState, Retention, Roster, Serial},
     running::Run,
     step::{Guard, Plan, Step},
 };
@@ -19,13 +19,10 @@ pub(super) fn make_pods(seen: &Observed, roster: Option<&Roster>) -> Option<Plan
         .find_map(|(serial, disk)| match seen.pods.get(serial) {
             None => {
                 let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
-                Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("{serial} has a disk and no Pod")))
+                Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("creating the Pod of {serial}")))
             }
             Some(pod) if pod.state == PodState::Waiting && (seen.is_of_before(pod) || seen.is_to_restart(*serial)) => {
-                seen.delete_pod(
-                    *serial,
-                    format!("the Pod of {serial} does not run, and another one is asked for by now"),
-                )
+                seen.delete_pod(*serial, format!("the Pod of {serial} is not running and is due for replacement"))
             }
             Some(pod) if pod.state == PodState::Done => {
                 seen.delete_pod(*serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
@@ -62,16 +59,20 @@ pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
     let leftover = |serial: &Serial| run.roster.find(*serial).is_none();
     let mut pods = seen.pods.keys().copied().filter(leftover);
     let mut disks = seen.disks.keys().copied().filter(|serial| leftover(serial) && !seen.pods.contains_key(serial));
-    let stop = |serial: Serial| Some((serial, seen.delete_pod(serial, format!("{serial} is no member any more"))?));
+    let stop = |serial: Serial| Some((serial, seen.delete_pod(serial, format!("{serial} is no longer a member"))?));
     let let_go = |serial: Serial| {
-        let why = format!("{serial} has left, and `whenScaled` says what becomes of its disk");
-        Some((serial, seen.let_go(serial, seen.wanted.when_scaled, why)?))
+        let why = format!("releasing the disk of {serial}, which was removed");
+        // Data that is not known to be this cluster's is never deleted.
+        let disk = seen.disks.get(&serial)?;
+        let is_ours = disk.member.is_none() || disk.cluster == Some(run.roster.cluster);
+        let retention = if is_ours { seen.wanted.when_scaled } else { Retention::Retain };
+        Some((serial, seen.let_go(serial, retention, why)?))
     };
     if let Some((serial, plan)) = pods.find_map(stop).or_else(|| disks.find_map(let_go)) {
         return Some(plan.only_if(Guard::Unlisted(serial)));
     }
     let (id, _) = run.roster.members.iter().find(|(_, member)| !member.voter && member.serial.is_some())?;
-    Some(run.begin(Kind::Remove { member: *id }, format!("nobody is adding the learner {:x}", id.0)))
+    Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
 }
 
 /// Other limits for Pods that run, without a restart. Where Kubernetes cannot, the Pod says so, and is exchanged like any that is outdated.
@@ -79,7 +80,7 @@ pub(super) fn give_room(run: &Run<'_>) -> Option<Plan> {
     let wanted = run.seen.wanted.room;
     let is_other = |pod: &Pod| pod.state == PodState::Running && pod.room.is_some_and(|room| room != wanted);
     let (serial, pod) = run.seen.pods.iter().find(|(_, pod)| is_other(pod))?;
-    let give = Plan::act(Step::ResizePod { serial: *serial }, format!("{serial} is to have other resources"));
+    let give = Plan::act(Step::ResizePod { serial: *serial }, format!("resizing the Pod of {serial}"));
     Some(give.only_if(Guard::Pod(*serial, pod.stamp)))
 }
 
@@ -88,6 +89,6 @@ pub(super) fn grow_disks(run: &Run<'_>) -> Option<Plan> {
     let bytes = run.seen.wanted.disk_bytes;
     let mut small = run.seen.disks.iter().filter(|(_, disk)| !disk.kept && disk.bytes < bytes);
     let (serial, disk) = small.find(|(_, disk)| disk.state == DiskState::Sound)?;
-    let grow = Plan::act(Step::GrowDisk { serial: *serial, bytes }, format!("{serial} is to have a larger disk"));
+    let grow = Plan::act(Step::GrowDisk { serial: *serial, bytes }, format!("expanding the disk of {serial}"));
     Some(grow.only_if(Guard::Disk(*serial, disk.stamp)))
 }

@@ -16,9 +16,7 @@ pub fn certificates(cluster: &ConclaveCluster, standing: &Result<Standing, Strin
             let until = time(*until_s).map_or_else(|| "for ever".to_owned(), |Time(time)| format!("until {time}"));
             Said::new(true, "Valid", until)
         }
-        Ok(Standing::Rotating(what)) => {
-            Said::new(true, "Rotating", format!("another authority takes over; waiting for {what}"))
-        }
+        Ok(Standing::Rotating(what)) => Said::new(true, "Rotating", format!("rotating the CA; waiting for {what}")),
         Err(why) => Said::new(false, "Unusable", why.clone()),
     };
     let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();

@@ -7,10 +7,13 @@
 
 mod certificates;
 mod pods;
+mod readiness;
 mod users;
 
 pub use certificates::certificates;
-pub(crate) use pods::trouble;
+pub(crate) use pods::{is_ready, last_words, trouble};
+pub(crate) use readiness::Readiness;
+pub use readiness::{Problem, add_readiness, backup, operation, unknown};
 pub use users::user;
 
 use std::collections::BTreeMap;
@@ -22,8 +25,8 @@ use k8s_openapi::{
 
 use crate::{
     manifest::Names,
-    plan::{Cluster, Life, Mode, Observed, Plan, Reason, Roster, Stage},
-    resource::{ClusterStatus, ConclaveCluster},
+    plan::{Cluster, Life, Mode, Observed, Plan, Roster, Stage},
+    resource::{ClusterStatus, ConclaveCluster, write_id},
 };
 
 /// A condition, without what the API wants besides.
@@ -59,15 +62,12 @@ pub fn report(
         ("Available", available(seen)),
         ("Degraded", degraded(seen)),
         ("MembersReady", pods::ready(pods)),
-        ("ClusterIDConsistent", Said::new(true, "OneCluster", "all members that answer are of one cluster")),
-        ("StorageReady", Said::new(true, "DisksKnown", "every disk is that of a member, or of nobody")),
+        ("ClusterIDConsistent", Said::new(true, "OneCluster", "all responding members belong to one cluster")),
+        ("StorageReady", Said::new(true, "DisksKnown", "all disks are accounted for")),
     ]);
-    if let Plan::Blocked(blocked) = plan {
+    if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
         let condition = blocked.reason.condition();
-        let why = pods::last_words(pods).filter(|_| blocked.reason == Reason::BootstrapFailed);
-        let why = why.map_or_else(String::new, |why| format!(" ({why})"));
-        let message = format!("{}{why}: {}", blocked.message, blocked.what_to_do);
-        conditions.insert(condition, Said::new(condition == "Degraded", format!("{:?}", blocked.reason), message));
+        conditions.insert(condition, Said::new(condition == "Degraded", problem.reason, problem.message));
     }
     let summary = match plan {
         Plan::Settled if seen.wanted.life == Life::Hibernating => "Hibernated".to_owned(),
@@ -83,6 +83,10 @@ pub fn report(
     ClusterStatus {
         observed_generation: generation,
         progress: None,
+        cluster_id: match seen.status.stage {
+            Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
+            _ => cluster.status.as_ref().and_then(|status| status.cluster_id.clone()),
+        },
         summary: Some(summary),
         ready: Some(format!("{serving}/{}", seen.wanted.replicas)),
         replicas: led.map(|roster| i32::try_from(roster.voters().count()).unwrap_or(i32::MAX)),
@@ -108,32 +112,30 @@ pub(crate) fn condition(kind: &str, said: Said, old: &[Condition], generation: O
 
 fn progressing(plan: &Plan, refused: Option<&str>) -> Said {
     match (plan, refused) {
-        (Plan::Act(act), Some(refused)) => Said::new(
-            false,
-            "StepRefused",
-            format!("{}, but this was refused: {refused}. It is tried again, ever more seldom", act.why),
-        ),
+        (Plan::Act(act), Some(refused)) => {
+            Said::new(false, "StepRefused", format!("step failed ({}): {refused}. Retrying with back-off", act.why))
+        }
         (Plan::Act(act), None) => Said::new(true, "Working", act.why.clone()),
         (Plan::Wait(what), _) => Said::new(true, "Waiting", format!("waiting for {what}")),
         (Plan::Blocked(blocked), _) => Said::new(false, "NeedsAPerson", blocked.message.clone()),
-        (Plan::Settled, _) => Said::new(false, "Settled", "everything is as it was asked for"),
+        (Plan::Settled, _) => Said::new(false, "Settled", "the cluster matches its specification"),
     }
 }
 
 fn available(seen: &Observed) -> Said {
     match (&seen.cluster, &seen.status.stage) {
         (Cluster::Led(_), Stage::New | Stage::Founding { .. }) | (Cluster::Silent { .. }, Stage::New) => {
-            Said::new(false, "Founding", "there is no cluster yet")
+            Said::new(false, "Founding", "the cluster is not bootstrapped yet")
         }
         (Cluster::Led(roster), _) if !may_be_reached(seen, roster) => {
-            Said::new(false, "Founding", "clients are let in when the first member has its final Pod")
+            Said::new(false, "Founding", "the first member must restart before it serves clients")
         }
-        (Cluster::Led(_), _) => Said::new(true, "QuorumServes", "a majority answers"),
-        (Cluster::Split(_), _) => Said::new(false, "SplitBrain", "members of more than one cluster answer"),
+        (Cluster::Led(_), _) => Said::new(true, "QuorumServes", "the cluster has a leader and a quorum"),
+        (Cluster::Split(_), _) => Said::new(false, "SplitBrain", "members of more than one cluster respond"),
         (Cluster::Silent { .. }, _) if seen.wanted.life == Life::Hibernating => {
             Said::new(false, "Hibernated", "all Pods are stopped; the disks are kept")
         }
-        (Cluster::Silent { .. }, _) => Said::new(false, "NobodyLeads", "no member answers for a majority"),
+        (Cluster::Silent { .. }, _) => Said::new(false, "NobodyLeads", "no leader with a quorum responds"),
     }
 }
 
@@ -148,8 +150,8 @@ fn may_be_reached(seen: &Observed, roster: &Roster) -> bool {
 fn degraded(seen: &Observed) -> Said {
     let Some(roster) = seen.roster() else {
         return match seen.wanted.life {
-            Life::Hibernating => Said::new(false, "Hibernated", "nobody is missed"),
-            _ => Said::new(true, "NobodyLeads", "no member answers for a majority"),
+            Life::Hibernating => Said::new(false, "Hibernated", "the cluster is hibernated"),
+            _ => Said::new(true, "NobodyLeads", "no leader with a quorum responds"),
         };
     };
     let missed: Vec<_> = roster
@@ -158,7 +160,7 @@ fn degraded(seen: &Observed) -> Said {
         .map(|(id, member)| member.serial.map_or_else(|| format!("member {:x}", id.0), |serial| serial.to_string()))
         .collect();
     if missed.is_empty() {
-        return Said::new(false, "AllHeard", "every member that votes is well");
+        return Said::new(false, "AllHeard", "all voting members are healthy");
     }
-    Said::new(true, "MembersMissed", format!("{} cannot be relied on", missed.join(", ")))
+    Said::new(true, "MembersMissed", format!("unreachable or corrupt: {}", missed.join(", ")))
 }

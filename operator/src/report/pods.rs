@@ -10,12 +10,19 @@ use crate::manifest::{is_terminal, last_end};
 const PASSING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 pub(super) fn ready(pods: &[Pod]) -> Said {
-    let troubles: Vec<_> =
+    let mut troubles: Vec<_> =
         pods.iter().filter_map(|pod| Some(format!("{}: {}", pod.name_any(), trouble(pod)?))).collect();
+    troubles.sort();
     if troubles.is_empty() {
-        return Said::new(true, "PodsRun", "no Pod is kept from running");
+        return Said::new(true, "PodsRun", "no Pod is failing");
     }
     Said::new(false, "PodsDoNotRun", troubles.join("; "))
+}
+
+/// Whether Services send traffic to the Pod.
+pub(crate) fn is_ready(pod: &Pod) -> bool {
+    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    conditions.iter().any(|one| one.type_ == "Ready" && one.status == "True")
 }
 
 /// What keeps a Pod from running, if anything does.
@@ -27,8 +34,7 @@ pub(crate) fn trouble(pod: &Pod) -> Option<String> {
     }
     let homeless = || {
         let scheduled = status.conditions.as_deref()?.iter().find(|condition| condition.type_ == "PodScheduled")?;
-        (scheduled.status == "False")
-            .then(|| scheduled.message.clone().unwrap_or_else(|| "no node takes it".to_owned()))
+        (scheduled.status == "False").then(|| scheduled.message.clone().unwrap_or_else(|| "unschedulable".to_owned()))
     };
     let held = || {
         all(pod).find_map(|container| {
@@ -41,7 +47,7 @@ pub(crate) fn trouble(pod: &Pod) -> Option<String> {
 }
 
 /// What the containers that failed said last.
-pub(super) fn last_words(pods: &[Pod]) -> Option<String> {
+pub(crate) fn last_words(pods: &[Pod]) -> Option<String> {
     let ends = pods.iter().flat_map(all).filter_map(last_end).filter(|end| end.exit_code != 0);
     let words: Vec<_> = ends.filter_map(|end| end.message.as_deref()).flat_map(str::split_whitespace).collect();
     (!words.is_empty()).then(|| words.join(" "))

@@ -2,14 +2,19 @@
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use std::collections::BTreeMap;
+
+use k8s_openapi::{
+    api::core::v1::ResourceRequirements,
+    apimachinery::pkg::apis::meta::v1::{Condition, Time},
+};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Place;
+use super::{Place, is_default};
 
-/// A backup that is taken once. What is stored stays when this resource is deleted.
+/// A single backup of a cluster. Deleting this resource does not delete the stored backup.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "conclave.dev",
@@ -28,10 +33,10 @@ use super::Place;
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 63")
-        .message("the name may have 63 characters: Pods have it as a label")
+        .message("the name must have at most 63 characters, because it is used as a label")
 )]
 #[x_kube(
-    validation = Rule::new("self == oldSelf").message("a backup is never changed: make another one")
+    validation = Rule::new("self == oldSelf").message("a backup is immutable; create a new one")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BackupSpec {
@@ -39,63 +44,88 @@ pub struct BackupSpec {
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
     pub place: Place,
-    /// What stays in that place of the cluster's older backups. None: all.
+    /// Retention for the cluster's older backups in this location. If unset, all are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
+    /// Overrides for the backup Pod, which otherwise follows the `pod` settings of the cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pod: BackupPod,
 }
 
-/// A backup stays if either rule keeps it. The newest good one stays always.
+/// Overrides for a backup Pod.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct BackupPod {
+    /// Extra labels.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Extra annotations.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
+    /// CPU and memory. Defaults to small requests and the limits of the members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<ResourceRequirements>,
+}
+
+/// A backup is kept if either rule keeps it. The newest valid backup is always kept.
 #[derive(KubeSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[x_kube(
     cel,
-    validation = Rule::new("has(self.last) || has(self.days)").message("say how many stay (`last`), for how long (`days`), or both")
+    validation = Rule::new("has(self.last) || has(self.days)").message("set `last`, `days` or both")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Keep {
-    /// So many of the newest.
+    /// Keep this many of the newest backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100_000))]
     pub last: Option<i32>,
-    /// Those that are younger than so many days.
+    /// Keep backups younger than this many days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100_000))]
     pub days: Option<i32>,
 }
 
-/// What became of it. The operator writes it, and relies on `phase` and `attempts`.
+/// Observed state of the backup.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
     #[serde(default)]
     pub phase: BackupPhase,
-    /// Pods that were made for it.
+    /// Number of Pods created for this backup.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub attempts: i32,
-    /// In words.
+    /// Details of the current phase.
     #[serde(default)]
     pub message: String,
-    /// Under which it is stored, and restored.
+    /// Name of the stored backup, for use in `bootstrap.restore.backup`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Of the cluster, when it was taken.
+    /// Revision of the cluster in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    /// Size of the backup in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// Everything that was acknowledged before is in it.
+    /// Start time. The backup contains every write acknowledged before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken: Option<Time>,
+    /// The generation that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    /// `Ready`, `Reconciling` and `Stalled`, derived from the phase.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
+    pub conditions: Vec<Condition>,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupPhase {
-    /// It has not begun.
+    /// Not started yet.
     #[default]
     Pending,
     Running,
     Succeeded,
-    /// It was given up.
+    /// All attempts failed.
     Failed,
 }
 

@@ -8,16 +8,41 @@ use super::Place;
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bootstrap {
-    /// The state of another cluster. Revisions become 1,000,000,000 higher, so that none means something else than before.
+    /// Starts from stored data. Revisions increase by 1,000,000,000, so that none is reused.
     pub restore: Restore,
 }
 
-#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[x_kube(
+    cel,
+    validation = Rule::new("!has(self.toRevision) || !has(self.toTime)").message("set at most one of `toRevision` and `toTime`"),
+    validation = Rule::new("!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime))")
+        .message("`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision` or `toTime`")
+)]
 #[serde(rename_all = "camelCase")]
 pub struct Restore {
     pub place: Place,
-    /// The name under which it is stored there. None: the newest good one.
+    /// ID of the cluster to restore, from its `status.clusterId`. Needed if the location holds backups of more than one cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^[0-9a-f]{1,16}$"), length(max = 16))]
+    pub cluster_id: Option<String>,
+    /// Name of a file from `etcdctl snapshot save` in this location, to restore instead of a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^[A-Za-z0-9_][A-Za-z0-9._:+=-]*$"), length(max = 500))]
+    pub snapshot: Option<String>,
+    /// Name of the stored backup. Defaults to the newest valid one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^conclave-[0-9]{8}T[0-9]{6}Z-[0-9]{19}-[0-9a-f]{16}$"), length(max = 63))]
     pub backup: Option<String>,
+    /// Restores exactly the writes up to this revision. Needs a continuous backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub to_revision: Option<i64>,
+    /// Restores exactly the writes up to this RFC 3339 time, such as `2026-12-24T17:29:59Z`. Needs a continuous backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        regex(pattern = r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:]{8}(\.[0-9]+)?(Z|[+-][0-9:]{5})$"),
+        length(max = 40)
+    )]
+    pub to_time: Option<String>,
 }

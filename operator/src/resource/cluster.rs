@@ -3,16 +3,23 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::{
-    api::core::v1::{Affinity, LocalObjectReference, ResourceRequirements, Toleration, TopologySpreadConstraint},
+    api::core::v1::{
+        Affinity, Container, EnvVar, LocalObjectReference, PodSecurityContext, ResourceRequirements, Toleration,
+        TopologySpreadConstraint, Volume, VolumeMount,
+    },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Condition},
 };
 use kube::{CustomResource, KubeSchema};
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Bootstrap, Progress};
+use super::{Bootstrap, Progress, SecretKey, is_default};
 
-/// A cluster of Conclave.
+/// Matches the server flags that `extraArgs` may not set.
+const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|initial-cluster.*|[a-z-]*-urls|\
+    (peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*";
+
+/// Desired state of a Conclave cluster.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "conclave.dev",
@@ -35,54 +42,54 @@ use super::{Bootstrap, Progress};
     printcolumn(name = "Status", type_ = "string", json_path = ".status.summary"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 40")
-        .message("the name may have 40 characters: names of members and services are made of it"),
+        .message("the name must have at most 40 characters, because Pod and Service names are derived from it"),
     validation = Rule::new("!self.metadata.name.endsWith('-peers')")
-        .message("a name that ends with -peers is that of another cluster's service")
+        .message("the name must not end in -peers, which could collide with another cluster's service")
 )]
 #[x_kube(
     validation = Rule::new("self.replicas % 2 == 1")
-        .message("replicas must be odd: another member makes the cluster slower and no safer")
+        .message("replicas must be odd: an even number tolerates no more failures")
         .field_path(".replicas"),
     validation = Rule::new(
         "self.version.split('.')[0] == oldSelf.version.split('.')[0] && \
          int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]"
     )
-        .message("a cluster goes on or back by one minor version at a time")
+        .message("upgrade or downgrade by one minor version at a time")
         .field_path(".version"),
     validation = Rule::new(
         "has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) || self.bootstrap == oldSelf.bootstrap)"
     )
-        .message("a cluster begins once: to restore a backup, make a new one")
+        .message("bootstrap is immutable; to restore a backup, create a new cluster")
         .field_path(".bootstrap"),
     validation = Rule::new("!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'")
-        .message("users are known by their certificates: without TLS there is nobody to be known")
+        .message("authentication requires TLS, because the operator authenticates with a certificate")
         .field_path(".auth")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSpec {
-    /// Members that vote: 1 for trying things out, 3 to lose one, 5 to lose two.
+    /// Number of voting members: 1 for testing, 3 to tolerate one failure, 5 to tolerate two.
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: i32,
-    /// Of the server, as 0.4.1. It names the image too.
+    /// Server version, such as 0.4.1. It is also the image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
     #[serde(default, skip_serializing_if = "is_default")]
     pub image: Image,
-    /// Nothing is touched as long as this is true.
+    /// Stops the operator from changing the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paused: bool,
     /// Stops all Pods and keeps the disks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hibernate: bool,
-    /// What the cluster begins with. None: with nothing.
+    /// Initial data. If unset, the cluster starts empty. Ignored when the disks of an earlier cluster of this name exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Bootstrap>,
     #[serde(default)]
     pub storage: DiskSpec,
     #[serde(default)]
     pub tls: Tls,
-    /// Whether clients may do only what a `ConclaveUser` permits.
+    /// Whether clients are limited to the permissions of their `ConclaveUser`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub auth: Auth,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -95,17 +102,20 @@ pub struct ClusterSpec {
     pub update: Update,
     #[serde(default, skip_serializing_if = "is_default")]
     pub repair: Repair,
+    /// Password of the user `root`. The Secret needs the label `conclave.dev/cluster` with the name of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root_password_secret: Option<SecretKey>,
 }
 
-/// Where the image comes from; its tag is the version.
+/// The container image. Its tag is `version`.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Image {
-    /// Without a tag. Empty: that of the release.
+    /// Repository without a tag. Defaults to the project's repository.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 255))]
     pub repository: String,
-    /// As `sha256:…`; it counts instead of the tag.
+    /// Image digest (`sha256:…`). Overrides the tag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^sha256:[0-9a-f]{64}$"))]
     pub digest: Option<String>,
@@ -124,36 +134,43 @@ pub enum PullPolicy {
     Never,
 }
 
-/// A disk for each member.
+/// The persistent volume of each member.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
     validation = Rule::new("quantity(string(self.size)).compareTo(quantity('1Gi')) >= 0")
-        .message("a member needs 1Gi at least: its log alone takes up to 320Mi")
+        .message("the size must be at least 1Gi; the Raft log alone takes up to 320Mi")
         .field_path(".size"),
     validation = Rule::new("quantity(string(self.size)).compareTo(quantity(string(oldSelf.size))) >= 0")
-        .message("disks only grow; for smaller ones restore a backup into a new cluster")
+        .message("disks only grow; to shrink them, restore a backup into a new cluster")
         .field_path(".size"),
     validation = Rule::new(
         "has(self.storageClassName) == has(oldSelf.storageClassName) && \
          (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"
     )
-        .message("the storage class of a cluster stays; for another one restore a backup into a new cluster")
+        .message("the storage class is immutable; to change it, restore a backup into a new cluster")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DiskSpec {
+    /// Size of each disk. It can grow but not shrink.
     #[serde(default = "eight_gib")]
     pub size: Quantity,
-    /// None: the default one of the Kubernetes cluster.
+    /// Storage class. If unset, the default class is used. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
-    /// What becomes of all disks when this resource is deleted.
+    /// Whether to keep the disks when this resource is deleted. A new resource of the same name resumes from kept disks.
     #[serde(default = "retain")]
     pub when_deleted: Retention,
-    /// What becomes of the disk of a member that has left.
+    /// Whether to keep the disk of a removed member.
     #[serde(default = "delete")]
     pub when_scaled: Retention,
+    /// Extra labels for new claims. Existing claims are not changed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Annotations for new claims. Existing claims are not changed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,21 +179,21 @@ pub enum Retention {
     Delete,
 }
 
-/// Who vouches for members and clients.
+/// Certificates for members and clients.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
     validation = Rule::new("(self.mode == 'Secrets') == has(self.secrets)")
-        .message("secrets are named where the mode is Secrets, and only there")
+        .message("`secrets` must be set if and only if the mode is Secrets")
         .field_path(".secrets"),
     validation = Rule::new("self.mode == 'Auto' || !has(self.hosts)")
-        .message("hosts go into certificates that the operator makes: the mode has to be Auto")
+        .message("`hosts` requires the mode Auto")
         .field_path(".hosts"),
     validation = Rule::new(
         "self.mode == oldSelf.mode && has(self.secrets) == has(oldSelf.secrets) && \
          (!has(self.secrets) || self.secrets == oldSelf.secrets)"
     )
-        .message("members of different modes do not hear each other; for another one restore a backup into a new cluster")
+        .message("the TLS mode and Secret names are immutable; to change them, restore a backup into a new cluster")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Tls {
@@ -184,7 +201,7 @@ pub struct Tls {
     pub mode: TlsMode,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<TlsSecrets>,
-    /// Names and addresses by which clients outside of Kubernetes reach the cluster.
+    /// Extra DNS names and IP addresses for the server certificate.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 16), inner(length(max = 253), regex(pattern = "^[0-9A-Za-z.:*-]+$")))]
     pub hosts: Vec<String>,
@@ -192,78 +209,96 @@ pub struct Tls {
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TlsMode {
-    /// The operator is an authority for this cluster alone.
+    /// The operator runs a CA for this cluster and issues the certificates.
     #[default]
     Auto,
-    /// Somebody else fills secrets, for example cert-manager.
+    /// You provide the certificates in Secrets, for example with cert-manager.
     Secrets,
-    /// Everything can be read and changed on its way.
+    /// Traffic is neither encrypted nor authenticated.
     Disabled,
 }
 
-/// Each with `ca.crt`, `tls.crt` and `tls.key`. What is in them may change at any time.
+/// Secrets with `ca.crt`, `tls.crt` and `tls.key`. Their contents may change at any time.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TlsSecrets {
-    /// What members show, to each other and to clients.
+    /// Secret with the certificate that members present to peers and clients.
     #[schemars(length(min = 1, max = 253))]
     pub members: String,
-    /// What the operator shows to members. It has the label `conclave.dev/cluster` with the name of the cluster.
+    /// Secret with the operator's client certificate. It needs the label `conclave.dev/cluster` with the name of the cluster.
     #[schemars(length(min = 1, max = 253))]
     pub client: String,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Auth {
-    /// As people have it, by `auth enable` and `auth disable`.
+    /// The operator neither enables nor disables authentication.
     #[default]
     Unmanaged,
     Enabled,
     Disabled,
 }
 
-/// Settings of the server. What is left out is the server's default.
+/// Server settings. Unset fields use the server's defaults.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
     validation = Rule::new(
         "!has(self.electionMs) || self.electionMs >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100)"
     )
-        .message("electionMs must be five heartbeats at least, or members elect while a leader lives")
-        .field_path(".electionMs")
+        .message("electionMs must be at least five heartbeats, to avoid needless elections")
+        .field_path(".electionMs"),
+    validation = Rule::new(format!("!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--({OWNED_FLAGS})(=|$)'))"))
+        .message("the operator sets the flags for identity, membership, addresses, directories and certificates")
+        .field_path(".extraArgs")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ServerSpec {
-    /// Bytes that the store may hold before writes are refused (the alarm NOSPACE).
+    /// Size of the store in bytes at which the NOSPACE alarm is raised and writes are rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub quota_bytes: Option<i64>,
-    /// History that is kept when compacting by itself: a time as `1h`, or a number of revisions.
+    /// History to keep during automatic compaction: a duration such as `1h`, or a number of revisions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^([0-9]+(h|m))+$|^[0-9]+$"), length(max = 20))]
     pub auto_compaction: Option<String>,
+    /// Raft heartbeat interval in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 10, max = 10_000))]
     pub heartbeat_ms: Option<i32>,
+    /// Raft election timeout in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 50, max = 50_000))]
     pub election_ms: Option<i32>,
+    /// Maximum size of a client request in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 16_777_216))]
     pub max_request_bytes: Option<i32>,
+    /// Log level: `debug`, `info`, `warn` or `error`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^(debug|info|warn|error)$"))]
     pub log_level: Option<String>,
+    /// Extra server flags, each written as `--name` or `--name=value`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 64), inner(length(max = 1024), regex(pattern = "^--[a-z][a-z0-9-]*(=.*)?$")))]
+    pub extra_args: Vec<String>,
 }
 
-/// What people may say of the Pods.
+/// Settings for member Pods.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[x_kube(
+    cel,
+    validation = Rule::new("!has(self.env) || self.env.all(e, !e.name.startsWith('ETCD_') && !e.name.startsWith('CONCLAVE_'))")
+        .message("ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead")
+        .field_path(".env")
+)]
 #[serde(rename_all = "camelCase")]
 pub struct PodSpecPart {
     #[serde(default, skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
+    /// CPU and memory of the server. Defaults to requests of 100m and 128Mi; `{}` requests nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -272,16 +307,35 @@ pub struct PodSpecPart {
     pub affinity: Option<Affinity>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub tolerations: Vec<Toleration>,
-    /// None: spread over zones and nodes as well as there are some.
+    /// Defaults to a best-effort spread over zones and nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority_class_name: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account_name: Option<String>,
+    /// Security context of member and backup Pods. If unset, they run as user and group 65532, except on OpenShift. If set, only
+    /// the IDs given here are used. `runAsNonRoot` and the seccomp profile keep their restricted defaults unless overridden.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub security_context: Option<PodSecurityContext>,
+    /// Extra environment variables for the server container.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 64))]
+    pub env: Vec<EnvVar>,
+    /// Extra volumes, as in a Pod. The names `data`, `tmp` and `certificates` are taken.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "opaque_list")]
+    pub volumes: Vec<Volume>,
+    /// Extra volume mounts for the server container.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume_mounts: Vec<VolumeMount>,
+    /// Extra containers that run beside the server, as in a Pod.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(schema_with = "opaque_list")]
+    pub sidecars: Vec<Container>,
 }
 
-/// The service that clients use.
+/// The Service that clients connect to.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Service {
@@ -289,6 +343,20 @@ pub struct Service {
     pub kind: ServiceType,
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
+    /// Extra labels for the client Service.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// CIDR ranges that may connect through the load balancer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub load_balancer_source_ranges: Vec<String>,
+    /// IP family policy of the client and peer Services: `SingleStack`, `PreferDualStack` or `RequireDualStack`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^(SingleStack|PreferDualStack|RequireDualStack)$"))]
+    pub ip_family_policy: Option<String>,
+    /// IP families of the client and peer Services, the primary one first: `IPv4`, `IPv6`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 2), inner(regex(pattern = "^IPv[46]$")))]
+    pub ip_families: Vec<String>,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -299,13 +367,13 @@ pub enum ServiceType {
     LoadBalancer,
 }
 
-/// How Pods that run are exchanged for others.
+/// How Pods are replaced after a change.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Update {
     #[serde(default, skip_serializing_if = "is_default")]
     pub strategy: Strategy,
-    /// For how long all others must have run before the next one is stopped.
+    /// Seconds that all other members must have run before the next one is stopped.
     #[serde(default = "ten")]
     #[schemars(range(min = 0, max = 3600))]
     pub min_ready_seconds: i32,
@@ -313,59 +381,69 @@ pub struct Update {
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Strategy {
-    /// At once, one after the other.
+    /// Replace Pods immediately, one at a time.
     #[default]
     Auto,
-    /// When the annotation `conclave.dev/roll-out` of the resource names its generation.
+    /// Wait until the annotation `conclave.dev/roll-out` equals the resource's generation.
     Supervised,
 }
 
-/// What is done about members that are lost.
+/// How lost members are handled.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Repair {
-    /// Another member takes the place of one that is lost.
+    /// Replace a lost member with a new one.
     #[serde(default = "yes")]
     pub replace: bool,
-    /// Who is silent for so long is lost.
+    /// Seconds that a member may be unreachable before the operator treats it as lost.
     #[serde(default = "five_minutes")]
     #[schemars(range(min = 120, max = 86_400))]
     pub silent_seconds: i32,
 }
 
-/// How it stands. What is not in `progress` is for people and other programs; the operator does not read it.
+/// Observed state of the cluster.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterStatus {
-    /// Of the specification that this was said of.
+    /// The generation that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// What operators note before they act. Whoever changes it by hand makes them act by something that did not happen.
+    /// The operator's internal record. Do not edit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
-    /// In a few words.
+    /// Short description of the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<String>,
-    /// Members that serve, of those that were asked for: `3/3`.
+    /// Reachable voting members and desired members, such as `3/3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<String>,
-    /// Members that vote.
+    /// Number of voting members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,
-    /// Labels of all Pods.
+    /// Label selector for the member Pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Name of the member that leads.
+    /// Pod name of the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
+    /// The cluster ID in hexadecimal. Disks and backups carry it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
 }
 
 impl Default for DiskSpec {
     fn default() -> Self {
-        Self { size: eight_gib(), storage_class_name: None, when_deleted: retain(), when_scaled: delete() }
+        Self {
+            size: eight_gib(),
+            storage_class_name: None,
+            when_deleted: retain(),
+            when_scaled: delete(),
+            labels: BTreeMap::new(),
+            annotations: BTreeMap::new(),
+        }
     }
 }
 
@@ -381,8 +459,9 @@ impl Default for Repair {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
+/// The full schemas of volumes and containers would double the size of the CRD. The API server validates them in the Pod.
+fn opaque_list(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "type": "array", "maxItems": 32, "items": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } })
 }
 
 fn three() -> i32 {

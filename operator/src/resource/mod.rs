@@ -16,10 +16,11 @@ mod operation;
 mod place;
 mod progress;
 mod schedule;
+mod secret;
 mod time;
 mod user;
 
-pub use backup::{BackupPhase, BackupSpec, BackupStatus, ConclaveBackup, Keep};
+pub use backup::{BackupPhase, BackupPod, BackupSpec, BackupStatus, ConclaveBackup, Keep};
 pub use bootstrap::{Bootstrap, Restore};
 pub use cluster::{
     Auth, ClusterSpec, ClusterStatus, ConclaveCluster, DiskSpec, Image, PodSpecPart, PullPolicy, Repair, Retention,
@@ -32,14 +33,19 @@ pub use operation::{
 pub use place::Place;
 pub use progress::{Progress, Unreadable};
 pub(crate) use progress::{read_id, read_uid, read_version, write_id, write_uid};
-pub use schedule::{ConclaveBackupSchedule, ScheduleSpec, ScheduleStatus};
+pub use schedule::{ConclaveBackupSchedule, Continuous, ScheduleSpec, ScheduleStatus};
+pub use secret::SecretKey;
 pub use time::{seconds, time};
 pub use user::{Access, ConclaveUser, Permission, UserSpec, UserStatus};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
-    CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray,
+    CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, ValidationRule,
 };
 use kube::CustomResourceExt;
+use serde_json::json;
+
+/// The `observedGeneration` of a resource that no operator has processed yet.
+pub const UNOBSERVED: i64 = -1;
 
 /// All definitions that a Kubernetes cluster needs before the operator can run.
 #[must_use]
@@ -51,18 +57,50 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
         ConclaveBackupSchedule::crd(),
         ConclaveUser::crd(),
     ];
-    for version in definitions.iter_mut().flat_map(|definition| &mut definition.spec.versions) {
-        let schema = version.schema.as_mut().and_then(|schema| schema.open_api_v3_schema.as_mut());
-        schema.into_iter().for_each(keep_known_formats);
+    for definition in &mut definitions {
+        let versions = definition.spec.versions.iter_mut();
+        for schema in versions.filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut()) {
+            normalize(schema);
+            default_status(schema);
+            if definition.spec.names.kind == "ConclaveCluster" {
+                schema.x_kubernetes_validations.get_or_insert_default().push(service_name_rule());
+            }
+        }
     }
     definitions
 }
 
-/// The API server warns of each format that it does not know; `minimum` says the same.
-fn keep_known_formats(schema: &mut JSONSchemaProps) {
+fn normalize(schema: &mut JSONSchemaProps) {
+    // A description from Kubernetes ends a line with `rw-rw----`, which simple tools take for a YAML document separator.
+    schema.description = schema.description.take().map(|text| text.replace("---\n", "---.\n"));
+    // The API server warns about unknown formats, and `minimum` says the same.
     schema.format = schema.format.take().filter(|format| !format.starts_with("uint"));
-    schema.properties.iter_mut().flat_map(|properties| properties.values_mut()).for_each(keep_known_formats);
+    schema.properties.iter_mut().flat_map(|properties| properties.values_mut()).for_each(normalize);
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
-        keep_known_formats(items);
+        normalize(items);
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Without a default, kstatus considers a resource healthy until the operator first writes its status.
+fn default_status(schema: &mut JSONSchemaProps) {
+    let Some(status) = schema.properties.as_mut().and_then(|properties| properties.get_mut("status")) else { return };
+    let mut default = json!({ "observedGeneration": UNOBSERVED });
+    if status.properties.as_ref().is_some_and(|properties| properties.contains_key("phase")) {
+        default["phase"] = "Pending".into();
+    }
+    status.default = Some(JSON(default));
+}
+
+/// Applies on creation only, so that an existing resource with such a name can still get a status and be deleted.
+fn service_name_rule() -> ValidationRule {
+    ValidationRule {
+        rule: "oldSelf.hasValue() || self.metadata.name.matches('^[a-z][-a-z0-9]*$')".to_owned(),
+        message: Some("the name must start with a letter and contain no dots, because it names a Service".to_owned()),
+        optional_old_self: Some(true),
+        ..ValidationRule::default()
     }
 }

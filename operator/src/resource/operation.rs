@@ -2,14 +2,14 @@
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::time;
+use super::{is_default, time};
 
-/// Something that is done to a cluster once. Make another one to have it done again.
+/// A task that runs once on a cluster. Create a new operation to repeat it.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "conclave.dev",
@@ -26,7 +26,7 @@ use super::time;
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
-    validation = Rule::new("self == oldSelf").message("an operation is never changed: delete it and make another one")
+    validation = Rule::new("self == oldSelf").message("an operation is immutable; create a new one")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct OperationSpec {
@@ -34,7 +34,7 @@ pub struct OperationSpec {
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
     pub task: Task,
-    /// It is deleted so long after its end. None: it stays.
+    /// Seconds after which a finished operation is deleted. If unset, it is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0))]
     pub ttl_seconds_after_finished: Option<i32>,
@@ -43,17 +43,17 @@ pub struct OperationSpec {
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Task {
-    /// A majority is gone for good: make a new cluster out of what one member holds. What only the others had is lost.
+    /// Rebuilds the cluster from one member after a majority was lost permanently. Writes that it lacks are lost.
     RecoverQuorum(RecoverQuorum),
-    /// Another member leads.
+    /// Transfers leadership to a member.
     MoveLeader(MoveLeader),
-    /// New Pods on the same disks, one after the other, the leader's last.
+    /// Recreates Pods on their disks, one at a time and the leader last.
     Restart(Restart),
-    /// A new member on a new disk takes the place of this one.
+    /// Replaces a member with a new one on a new disk.
     Replace(Replace),
-    /// History is forgotten; what keys hold now stays.
+    /// Discards old revisions. Current values are kept.
     Compact(Compact),
-    /// Another authority signs all certificates that the operator makes, and the old one is trusted no more.
+    /// Replaces the operator's CA and reissues all certificates.
     RotateAuthority(RotateAuthority),
 }
 
@@ -61,27 +61,28 @@ pub enum Task {
 #[x_kube(
     cel,
     validation = Rule::new("self.acceptDataLoss")
-        .message("writes that only the lost members had will be gone: say so by `acceptDataLoss: true`")
+        .message("writes that reached only the lost members will be lost; confirm with `acceptDataLoss: true`")
         .field_path(".acceptDataLoss")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RecoverQuorum {
-    /// The member whose data is kept, as `orders-2`.
+    /// Pod name of the member whose data is kept, such as `orders-2`.
     #[schemars(length(min = 1, max = 63))]
     pub survivor: String,
+    /// Must be true, to confirm that acknowledged writes may be lost.
     pub accept_data_loss: bool,
 }
 
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MoveLeader {
-    /// As `orders-2`.
+    /// Pod name of the new leader, such as `orders-2`.
     #[schemars(length(min = 1, max = 63))]
     pub to: String,
 }
 
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Restart {
-    /// As `orders-2`. None: all of them.
+    /// Pod name of the member, such as `orders-2`. If unset, all members restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     pub member: Option<String>,
@@ -89,14 +90,14 @@ pub struct Restart {
 
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Replace {
-    /// As `orders-2`.
+    /// Pod name of the member, such as `orders-2`.
     #[schemars(length(min = 1, max = 63))]
     pub member: String,
 }
 
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Compact {
-    /// The oldest revision that can still be read afterwards. None: that of the moment when it begins.
+    /// Oldest revision to keep. Defaults to the current revision when the operation starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub revision: Option<i64>,
@@ -105,8 +106,7 @@ pub struct Compact {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RotateAuthority {
-    /// For how long clients may go on with what the old authority signed. Those that read mounted files anew need two minutes,
-    /// others a restart.
+    /// Seconds for which client certificates from the old CA remain valid. Allow two minutes for mounted Secrets to update.
     #[serde(default = "one_hour")]
     #[schemars(range(min = 0, max = 2_592_000))]
     pub client_seconds: i32,
@@ -116,29 +116,36 @@ fn one_hour() -> i32 {
     3_600
 }
 
-/// How far it is. The operator writes it.
+/// Observed state of the operation.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OperationStatus {
     pub phase: Phase,
-    /// In words.
+    /// Details of the current phase.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Up to which history goes, noted before it does: "now" is one moment, however often an operator begins anew.
+    /// Target revision of a compaction, fixed when it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
+    /// The generation that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    /// `Ready`, `Reconciling` and `Stalled`, derived from the phase.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
+    pub conditions: Vec<Condition>,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// It has not begun.
+    /// Not started yet.
     #[default]
     Pending,
     Running,
     Succeeded,
-    /// It will never be done.
+    /// The operation will not run. The message gives the reason.
     Rejected,
 }
 
@@ -146,7 +153,7 @@ impl OperationStatus {
     /// As of this time, in seconds since 1970.
     #[must_use]
     pub fn at(now_s: u64, phase: Phase, message: String) -> Self {
-        Self { phase, message, revision: None, finished_at: time(now_s).filter(|_| phase.is_over()) }
+        Self { phase, message, finished_at: time(now_s).filter(|_| phase.is_over()), ..Self::default() }
     }
 }
 

@@ -10,26 +10,26 @@ use crate::plan::{ClusterId, Kind, MemberId, Operation, Recovery, Serial, Stage,
 /// The form that is written, and the only one yet.
 const FORM: i32 = 1;
 
-/// See [`Status`].
+/// Stored form of the planner's status.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Progress {
-    /// Of this record.
+    /// Format version of this record.
     pub form: i32,
-    /// Which no member has had yet.
+    /// Number of the next new member.
     pub next_serial: u32,
-    /// None: there is no cluster and never was one.
+    /// Lifecycle stage. Unset until the cluster is bootstrapped or adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stage: Option<StageRecord>,
-    /// When a member was last given up on suspicion, in seconds since 1970.
+    /// When an unreachable or slow member was last replaced, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspected: Option<u64>,
-    /// Uid of the last request for a recovery that was carried out.
+    /// UID of the last completed recovery operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered: Option<String>,
 }
 
-/// See [`Stage`].
+/// Lifecycle stage of the cluster.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum StageRecord {
@@ -49,16 +49,16 @@ pub enum StageRecord {
     },
 }
 
-/// See [`Operation`].
+/// The membership change or restart in progress.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OperationRecord {
-    /// Seconds since 1970.
+    /// Start time in Unix seconds.
     pub since: u64,
     pub kind: KindRecord,
 }
 
-/// See [`Kind`].
+/// The kind of change.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum KindRecord {
@@ -82,15 +82,19 @@ pub enum KindRecord {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     #[error(
-        "`status.progress` has form {0}, and this operator knows forms up to {FORM}: run the version that wrote it, or a later one"
+        "`status.progress` has format {0}, but this operator supports up to {FORM}; run the version that wrote it, or a later one"
     )]
     Form(i32),
-    #[error("{0:?} stands where an id is expected; somebody changed the status or a label by hand")]
+    #[error("{0:?} is not a valid ID; check `status.progress` and the labels of the claims for manual edits")]
     Id(String),
-    #[error("the size of the disks of {0} is no quantity")]
+    #[error("the storage size of {0} is not a valid quantity")]
     Size(String),
-    #[error("the Pod {0} has the labels of a member and is none; delete it, or take them away")]
+    #[error("Pod {0} has the labels of a member but is not one; delete it or remove the labels")]
     Pod(String),
+    #[error(
+        "claim {claim} holds the member {peer_url}; a disk can only be reused with the same namespace, cluster name and TLS setting"
+    )]
+    MovedDisk { claim: String, peer_url: String },
 }
 
 impl Progress {

@@ -6,9 +6,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 
-use super::{Keep, Place};
+use super::{BackupPod, Keep, Place, is_default};
 
-/// Makes a `ConclaveBackup` again and again.
+/// Backs up a cluster on a schedule or continuously.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "conclave.dev",
@@ -25,42 +25,68 @@ use super::{Keep, Place};
     printcolumn(name = "Last", type_ = "date", json_path = ".status.lastTime"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 50")
-        .message("the name may have 50 characters: names of backups are made of it")
+        .message("the name must have at most 50 characters, because backup names are derived from it")
+)]
+#[x_kube(
+    validation = Rule::new("has(self.schedule) != has(self.continuous)").message("set exactly one of `schedule` and `continuous`")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ScheduleSpec {
-    /// Minute, hour, day, month and weekday in UTC, as cron has them: `0 */6 * * *` is every six hours.
+    /// Cron schedule in UTC (minute, hour, day, month, weekday). `0 */6 * * *` runs every six hours.
     #[schemars(
         regex(pattern = r"^[0-9*/,-]+ [0-9*/,-]+ [0-9*/,LW-]+ [0-9A-Za-z*/,-]+ [0-9A-Za-z*/,#-]+$"),
         length(max = 100)
     )]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub schedule: String,
-    /// No backup is begun as long as this is true.
+    /// Starts no new backups while true.
     #[serde(default)]
     pub suspend: bool,
     /// Name of a `ConclaveCluster` in this namespace.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
     pub place: Place,
-    /// What stays in that place of the cluster's older backups. None: all.
+    /// Retention for the cluster's older backups in this location. If unset, all are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
-    /// So many finished `ConclaveBackup`s stay to be looked at, whatever is stored.
+    /// Number of finished `ConclaveBackup` resources to keep. Stored backups are not affected.
     #[serde(default = "ten")]
     #[schemars(range(min = 1, max = 100))]
     pub history_limit: i32,
+    /// Overrides for the backup Pod, which otherwise follows the `pod` settings of the cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pod: BackupPod,
+    /// Backs up continuously instead of on a `schedule`, which allows a restore to any time or revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continuous: Option<Continuous>,
 }
 
-/// How it stands. The operator relies on `lastTime` alone.
+/// A long-running Pod stores full backups and the changes between them.
+#[derive(KubeSchema, Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Continuous {
+    /// Seconds between full backups.
+    #[schemars(range(min = 60, max = 2_592_000))]
+    pub full_every_seconds: i32,
+    /// Seconds between increments. A restore can lose this much of the newest writes.
+    #[serde(default = "ten")]
+    #[schemars(range(min = 1, max = 300))]
+    pub increment_every_seconds: i32,
+}
+
+/// Observed state of the schedule.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ScheduleStatus {
-    /// The last time for which a backup was made.
+    /// The last scheduled time for which a backup was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_time: Option<Time>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
+    /// The generation that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
 }
 
 fn ten() -> i32 {

@@ -7,8 +7,9 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Somebody who uses a cluster. The operator puts a certificate for it into a Secret, which is all that a client needs. Deleting
-/// this takes all rights away at once.
+use super::SecretKey;
+
+/// A user of a cluster. The operator stores its client certificate in a Secret. Deleting this resource revokes its permissions.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "conclave.dev",
@@ -24,27 +25,30 @@ use serde::{Deserialize, Serialize};
     printcolumn(name = "Secret", type_ = "string", json_path = ".status.secret"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("!(self.metadata.name in ['root', 'members'])")
-        .message("root is the operator, and members are the cluster's own: take another name"),
+        .message("the names root and members are reserved"),
     validation = Rule::new("self.metadata.name.size() <= 63")
-        .message("the name may have 63 characters: it stands in a certificate")
+        .message("the name must have at most 63 characters, because it is used in a certificate")
 )]
 #[x_kube(
     validation = Rule::new("self.cluster == oldSelf.cluster")
-        .message("a user is one of one cluster: make another one")
+        .message("`cluster` is immutable; create a new user")
         .field_path(".cluster")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct UserSpec {
-    /// Name of a `ConclaveCluster` in this namespace. Rights count where its `auth` is Enabled.
+    /// Name of a `ConclaveCluster` in this namespace. Permissions are enforced when its `auth` is Enabled.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
-    /// What is not in here is not permitted. Locks and elections are keys too.
+    /// Everything not listed is denied. Locks and elections need permission for their keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub permissions: Vec<Permission>,
+    /// Password of the user. The Secret needs the label `conclave.dev/cluster` with the name of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<SecretKey>,
 }
 
-/// What may be done with some keys.
+/// Access to one key or to all keys with a prefix.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
@@ -66,19 +70,23 @@ pub struct Permission {
 pub enum Access {
     /// Get and watch.
     Read,
-    /// Put and delete. Whoever wants to see what was there before needs to read too.
+    /// Put and delete. Returning the previous value also needs read access.
     Write,
     ReadWrite,
 }
 
-/// How it stands. The operator does not read it.
+/// Observed state of the user.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UserStatus {
-    /// What the client mounts: `tls.crt`, `tls.key`, and whom to trust in `ca.crt`.
+    /// Name of the Secret with the user's `tls.crt`, `tls.key` and `ca.crt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    // An empty list is written too, so that a merge patch clears the old one.
+    #[serde(default)]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
+    /// The generation that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
 }

@@ -86,14 +86,14 @@ fn another_authority_takes_over() {
     assert_eq!(
         whys,
         [
-            "another authority is to take over",
-            "everybody is to trust the new authority",
-            "clients trust and show what members do",
-            "everybody trusts the new authority, so it signs",
-            "clients trust and show what members do",
-            "nobody shows any more what the old authority signed",
-            "clients trust and show what members do",
-            "nobody trusts the old authority any more",
+            "created a new CA",
+            "added the new CA to the bundle",
+            "updated the client certificate and CA bundle",
+            "issued the member certificate from the new CA",
+            "updated the client certificate and CA bundle",
+            "removed the old CA from the bundle",
+            "updated the client certificate and CA bundle",
+            "deleted the old CA",
         ]
     );
     assert_eq!(world.progress(), Phase::Succeeded);

@@ -36,6 +36,10 @@ pub(crate) enum Move {
     Crash(Serial),
     /// The kubelet ends a Pod for good, whether or not it had started. The Pod object stays.
     Evict(Serial),
+    /// The resource loses its status. If it was `recreated`, its Pods are gone too.
+    LoseStatus {
+        recreated: bool,
+    },
     Wipe(Serial),
     Lose(Serial),
 }
@@ -91,6 +95,9 @@ impl World {
         }
         if self.old.is_some() {
             moves.push(Move::OperateBlindly);
+        }
+        if self.faults.lost_statuses > 0 && matches!(self.status.stage, Stage::Running { .. }) {
+            moves.extend([false, true].map(|recreated| Move::LoseStatus { recreated }));
         }
         if self.faults.delays > 0 {
             moves.push(Move::Wait);
@@ -151,6 +158,7 @@ impl World {
             }
             Move::Crash(serial) => next.crash(serial),
             Move::Evict(serial) => next.evict(serial),
+            Move::LoseStatus { recreated } => next.lose_status(recreated),
             Move::Wipe(serial) => next.wipe(serial),
             Move::Lose(serial) => next.lose(serial),
         };
@@ -211,10 +219,13 @@ impl World {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
                 }
                 let (stamp, state) = (self.new_stamp(*serial), DiskState::Sound);
-                self.disks.insert(*serial, Disk { stamp, member: None, bytes: *bytes, kept: false, state });
+                self.disks
+                    .insert(*serial, Disk { stamp, member: None, cluster: None, bytes: *bytes, kept: false, state });
                 self.data.insert(*serial, None);
             }
-            Step::MarkDisk { serial, member } => self.change_disk(*serial, |disk| disk.member = Some(*member)),
+            Step::MarkDisk { serial, cluster, member } => {
+                self.change_disk(*serial, |disk| (disk.cluster, disk.member) = (Some(*cluster), Some(*member)))
+            }
             Step::GrowDisk { serial, bytes } => self.change_disk(*serial, |disk| disk.bytes = *bytes),
             Step::KeepDisk { serial } => self.change_disk(*serial, |disk| disk.kept = true),
             Step::DeleteDisk { serial } => self.delete_disk(*serial)?,
@@ -310,6 +321,16 @@ impl World {
     fn crash(&mut self, serial: Serial) -> Option<()> {
         self.faults.crashes -= 1;
         self.change_pod(serial, PodState::Waiting);
+        self.excuse()
+    }
+
+    fn lose_status(&mut self, recreated: bool) -> Option<()> {
+        self.faults.lost_statuses -= 1;
+        (self.status.stage, self.status.next_serial, self.status.suspected_s) = (Stage::New, Serial(1), None);
+        self.change_status();
+        if recreated {
+            self.pods.clear();
+        }
         self.excuse()
     }
 

@@ -30,6 +30,8 @@ pub(crate) struct Faults {
     pub(crate) crashes: u8,
     /// Pods that reach a terminal phase.
     pub(crate) evictions: u8,
+    /// Resources that are recreated, or restored without their status.
+    pub(crate) lost_statuses: u8,
     /// Disks that are emptied under their claim.
     pub(crate) wipes: u8,
     /// Disks that are gone, with their node.

@@ -21,7 +21,14 @@ pub(crate) fn stamp(serial: u32) -> Stamp {
 }
 
 pub(crate) fn disk(serial: u32) -> Disk {
-    Disk { stamp: stamp(serial), member: Some(id(serial)), bytes: 8, kept: false, state: DiskState::Sound }
+    Disk {
+        stamp: stamp(serial),
+        member: Some(id(serial)),
+        cluster: Some(CLUSTER),
+        bytes: 8,
+        kept: false,
+        state: DiskState::Sound,
+    }
 }
 
 pub(crate) fn pod(serial: u32) -> Pod {

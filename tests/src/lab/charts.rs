@@ -50,7 +50,7 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     }
     let began = Instant::now();
     helm(&["install", "conclave", "conclave-operator", "--namespace", OPERATOR, "--wait"])?;
-    let settings = ["--set=storage.whenDeleted=Delete", "--set=pod.resources.requests.cpu=50m"];
+    let settings = ["--wait", "--set=storage.whenDeleted=Delete", "--set=pod.resources.requests.cpu=50m"];
     helm(&[&["install", "books", "conclave-cluster", "--namespace", "shop"], &settings[..]].concat())?;
     let subject = Subject::new(client, "shop", "books");
     subject.settled(BOUND).await?;

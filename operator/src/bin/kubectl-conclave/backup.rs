@@ -2,8 +2,8 @@
 
 use clap::Args;
 use conclave_operator::resource::{
-    BackupPhase, BackupSpec, BackupStatus, Bootstrap, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Place,
-    Restore,
+    BackupPhase, BackupPod, BackupSpec, BackupStatus, Bootstrap, ConclaveBackup, ConclaveBackupSchedule,
+    ConclaveCluster, Place, Restore, SecretKey, UNOBSERVED,
 };
 use kube::api::{ListParams, PostParams};
 
@@ -18,32 +18,56 @@ use crate::{
 // Where backups lie. A doc comment would be shown as what the program is for.
 #[derive(Args)]
 pub(crate) struct Where {
-    /// As s3://bucket/prefix, gs://bucket/prefix or az://container/prefix; without this and --claim it is the place of the
+    /// Bucket URL: s3://bucket/prefix, gs://bucket/prefix or az://container/prefix. Defaults to the location in the
     /// cluster's ConclaveBackupSchedule
     #[arg(long, conflicts_with = "claim")]
     url: Option<String>,
     /// Name of a PersistentVolumeClaim
     #[arg(long)]
     claim: Option<String>,
-    /// Name of the Secret that opens the bucket
+    /// Name of the Secret with the bucket's credentials
     #[arg(long, requires = "url")]
     credentials: Option<String>,
+    /// Secret and key that hold the encryption keys
+    #[arg(long, value_name = "SECRET/KEY", value_parser = secret_key)]
+    encryption_key_secret: Option<SecretKey>,
+}
+
+fn secret_key(text: &str) -> Result<SecretKey, &'static str> {
+    let (name, key) = text.split_once('/').ok_or("expected SECRET/KEY")?;
+    Ok(SecretKey { name: name.to_owned(), key: key.to_owned() })
+}
+
+// Which state to restore.
+#[derive(Args)]
+pub(crate) struct Point {
+    /// Stored name of the backup, from `kubectl get conclavebackups` [default: this cluster's newest]
+    #[arg(long)]
+    backup: Option<String>,
+    /// Restore the writes up to this RFC 3339 time; needs a continuous backup
+    #[arg(long, conflicts_with = "to_revision")]
+    to_time: Option<String>,
+    /// Restore the writes up to this revision; needs a continuous backup
+    #[arg(long)]
+    to_revision: Option<i64>,
 }
 
 impl Where {
     async fn place(self, subject: &Subject) -> Done<Place> {
-        let Self { url, claim, credentials } = self;
+        let Self { url, claim, credentials, encryption_key_secret } = self;
         if url.is_some() || claim.is_some() {
-            return Ok(Place { url, claim, credentials, ..Place::default() });
+            return Ok(Place { url, claim, credentials, encryption_key_secret, ..Place::default() });
         }
         let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
         let ours = schedules.items.into_iter().filter(|schedule| schedule.spec.cluster == subject.name);
         let mut places: Vec<_> = ours.map(|schedule| schedule.spec.place).collect();
         places.dedup();
         match places.pop() {
-            Some(place) if places.is_empty() => Ok(place),
-            Some(_) => Err("backups of this cluster lie in several places: name one by --url or --claim".into()),
-            None => Err("no ConclaveBackupSchedule of this cluster names a place: do so by --url or --claim".into()),
+            Some(place) if places.is_empty() => {
+                Ok(Place { encryption_key_secret: encryption_key_secret.or(place.encryption_key_secret), ..place })
+            }
+            Some(_) => Err("this cluster has several backup locations; choose one with --url or --claim".into()),
+            None => Err("this cluster has no ConclaveBackupSchedule; give the location with --url or --claim".into()),
         }
     }
 }
@@ -53,8 +77,16 @@ impl Where {
 /// # Errors
 /// Why it was given up.
 pub(crate) async fn take(subject: &Subject, to: Where, waits: bool) -> Done {
-    let spec = BackupSpec { cluster: subject.name.clone(), place: to.place(subject).await?, keep: None };
-    ask(subject, ConclaveBackup::new("", spec), waits, |backup| Some(word(backup.status.clone()?))).await
+    let spec = BackupSpec {
+        cluster: subject.name.clone(),
+        place: to.place(subject).await?,
+        keep: None,
+        pod: BackupPod::default(),
+    };
+    ask(subject, ConclaveBackup::new("", spec), waits, |backup| {
+        Some(word(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
+    })
+    .await
 }
 
 fn word(status: BackupStatus) -> Word {
@@ -74,11 +106,25 @@ fn word(status: BackupStatus) -> Word {
 ///
 /// # Errors
 /// If there is one of that name, or something keeps it from beginning.
-pub(crate) async fn restore(subject: &Subject, name: String, from: Where, backup: Option<String>, waits: bool) -> Done {
+pub(crate) async fn restore(subject: &Subject, name: String, from: Where, point: Point, waits: bool) -> Done {
     let place = from.place(subject).await?;
     let clusters = subject.api::<ConclaveCluster>();
-    let mut spec = clusters.get(&subject.name).await?.spec;
-    spec.bootstrap = Some(Bootstrap { restore: Restore { place, backup } });
+    let ConclaveCluster { mut spec, status, .. } = clusters.get(&subject.name).await?;
+    let Point { backup, to_time, to_revision } = point;
+    let mut restore = Restore { place, backup, to_time, to_revision, ..Restore::default() };
+    // The location may also hold backups of other clusters. Every version of the image can select by name.
+    if restore.backup.is_none() && restore.to_time.is_none() && restore.to_revision.is_none() {
+        let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
+        if !schedules.iter().any(|one| one.spec.cluster == subject.name && one.spec.continuous.is_some()) {
+            let backups = subject.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
+            restore.backup = newest(backups, &subject.name, &restore.place);
+        }
+    }
+    if restore.backup.is_none() {
+        let id = status.and_then(|status| status.cluster_id);
+        restore.cluster_id = Some(id.ok_or("the cluster's status has no ID; choose a backup with --backup")?);
+    }
+    spec.bootstrap = Some(Bootstrap { restore });
     (spec.hibernate, spec.paused) = (false, false);
     let made = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
     if !waits {
@@ -86,4 +132,13 @@ pub(crate) async fn restore(subject: &Subject, name: String, from: Where, backup
     }
     let new = Subject { client: subject.client.clone(), namespace: subject.namespace.clone(), name };
     wish::settled(&new, made.metadata.generation).await
+}
+
+/// The stored name of the cluster's newest backup in this location.
+fn newest(backups: Vec<ConclaveBackup>, cluster: &str, place: &Place) -> Option<String> {
+    let is_there =
+        |other: &Place| (&other.url, &other.claim, &other.endpoint) == (&place.url, &place.claim, &place.endpoint);
+    let ours = backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_there(&backup.spec.place));
+    // Names start with the time.
+    ours.filter_map(|backup| backup.status?.name).max()
 }

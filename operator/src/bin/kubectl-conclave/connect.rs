@@ -25,7 +25,7 @@ pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, co
     let ours = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
     let serving = ours.into_iter().find(is_ready);
     let name = &subject.name;
-    let serving = serving.ok_or_else(|| format!("no member serves; `kubectl conclave status {name}` says why"))?;
+    let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;
     let names = Names::of(&cluster);
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
     let mut settings = vec![("ETCDCTL_ENDPOINTS", url)];
@@ -45,7 +45,7 @@ pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, co
         for (variable, value) in settings {
             println!("export {variable}={value}");
         }
-        eprintln!("{} is reached there until Ctrl-C", serving.name_any());
+        eprintln!("forwarding to {}; press Ctrl-C to stop", serving.name_any());
         tokio::signal::ctrl_c().await?;
         return Ok(ExitCode::SUCCESS);
     };

@@ -30,7 +30,7 @@ use subject::{Place, Subject};
 
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
-/// Shows clusters of Conclave on Kubernetes, and has things done to them.
+/// Inspects and manages Conclave clusters on Kubernetes.
 #[derive(Parser)]
 #[command(name = "kubectl-conclave", bin_name = "kubectl conclave", version, arg_required_else_help = true)]
 struct Cli {
@@ -42,51 +42,51 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Everything about a cluster on one screen: members, conditions, what is under way, what needs a person
+    /// Show a cluster's members, conditions, running operations and problems
     #[command(after_help = "Example:\n  kubectl conclave status orders --namespace shop")]
     Status(Cluster),
-    /// The members alone, one a line
+    /// List the members
     #[command(after_help = "Example:\n  kubectl conclave members orders")]
     Members(Cluster),
-    /// Have another member lead
+    /// Transfer leadership to a member
     #[command(after_help = "Example:\n  kubectl conclave move-leader orders orders-2")]
     MoveLeader(Member),
-    /// Give one member a new Pod, or all of them one after the other, the leader last
+    /// Restart one member, or all of them in turn with the leader last
     #[command(after_help = "Examples:\n  kubectl conclave restart orders orders-2\n  kubectl conclave restart orders")]
     Restart {
         #[command(flatten)]
         cluster: Cluster,
-        /// As its Pod is called; all if it is left out
+        /// Pod name of the member [default: all members]
         member: Option<String>,
         #[command(flatten)]
         patience: Patience,
     },
-    /// Put a new member on a new disk in the place of one
+    /// Replace a member with a new one on a new disk
     #[command(after_help = "Example:\n  kubectl conclave replace orders orders-2")]
     Replace(Member),
-    /// Forget history; what keys hold now stays
+    /// Discard old revisions; current values are kept
     #[command(after_help = "Example:\n  kubectl conclave compact orders --revision 120000")]
     Compact {
         #[command(flatten)]
         cluster: Cluster,
-        /// The oldest revision that can still be read afterwards; the newest one if it is left out
+        /// Oldest revision to keep [default: the current revision]
         #[arg(long)]
         revision: Option<i64>,
         #[command(flatten)]
         patience: Patience,
     },
-    /// Have another authority sign all certificates, and the old one forgotten
+    /// Replace the CA and reissue all certificates
     #[command(after_help = "Example:\n  kubectl conclave rotate-authority orders --client-seconds 3600")]
     RotateAuthority {
         #[command(flatten)]
         cluster: Cluster,
-        /// For how long clients may go on with what the old one signed
+        /// Seconds for which client certificates from the old CA remain valid
         #[arg(long, default_value_t = 3_600)]
         client_seconds: i32,
         #[command(flatten)]
         patience: Patience,
     },
-    /// Store the cluster's state once
+    /// Take a backup
     #[command(after_help = "Examples:\n  kubectl conclave backup orders\n  \
                             kubectl conclave backup orders --url s3://bucket/prod --credentials bucket")]
     Backup {
@@ -97,16 +97,15 @@ enum Command {
         #[command(flatten)]
         patience: Patience,
     },
-    /// Make another cluster like this one, which begins with a backup of it
+    /// Create a new cluster from this cluster's specification and one of its backups
     #[command(after_help = "Example:\n  kubectl conclave restore orders orders-new")]
     Restore {
         #[command(flatten)]
         cluster: Cluster,
         /// Name of the new cluster
         name: String,
-        /// As `kubectl get conclavebackups` shows it; the newest one if it is left out
-        #[arg(long)]
-        backup: Option<String>,
+        #[command(flatten)]
+        point: backup::Point,
         #[command(flatten)]
         from: backup::Where,
         #[command(flatten)]
@@ -115,51 +114,51 @@ enum Command {
     /// Stop all Pods and keep the disks
     #[command(after_help = "Example:\n  kubectl conclave hibernate orders")]
     Hibernate(Wish),
-    /// Start the Pods of a cluster that hibernates
+    /// Start the Pods of a hibernated cluster
     #[command(after_help = "Example:\n  kubectl conclave wake orders")]
     Wake(Wish),
-    /// Have the operator touch nothing
+    /// Stop the operator from changing the cluster
     #[command(after_help = "Example:\n  kubectl conclave pause orders")]
     Pause(Wish),
-    /// Have the operator look after the cluster again
+    /// Let the operator manage the cluster again
     #[command(after_help = "Example:\n  kubectl conclave resume orders")]
     Resume(Wish),
-    /// A majority is gone for good: make a new cluster out of what one member holds
+    /// Rebuild the cluster from one member after a majority was lost permanently
     #[command(after_help = "Example:\n  kubectl conclave recover-quorum orders orders-2")]
     RecoverQuorum {
         #[command(flatten)]
         survivor: Member,
-        /// What only the lost members had may be lost; asked for if it is left out
+        /// Do not ask before discarding writes that reached only the lost members
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Write all that helps somebody else to understand a problem into one file, without secrets
+    /// Write a diagnostic archive that contains no secrets
     #[command(after_help = "Example:\n  kubectl conclave report orders --output orders.tar.gz")]
     Report {
         #[command(flatten)]
         cluster: Cluster,
-        /// Which must not be there yet; NAME-report.tar.gz if it is left out
+        /// File to create [default: NAME-report.tar.gz]
         #[arg(long, short)]
         output: Option<PathBuf>,
     },
-    /// Open a way to a member that serves, for as long as a command runs, or until Ctrl-C
+    /// Forward a local port to a ready member while a command runs, or until Ctrl-C
     #[command(after_help = "Examples:\n  kubectl conclave connect orders -- etcdctl get --prefix greet\n  \
                             kubectl conclave connect orders --user billing -- etcdctl get /billing/rate\n  \
                             kubectl conclave connect orders --port 2379")]
     Connect {
         #[command(flatten)]
         cluster: Cluster,
-        /// Of this machine; any that is free if it is left out
+        /// Local port [default: any free port]
         #[arg(long, default_value_t = 0, hide_default_value = true)]
         port: u16,
-        /// A ConclaveUser, whose certificate is shown; that of all clients if it is left out
+        /// Connect as this ConclaveUser [default: the shared client certificate]
         #[arg(long)]
         user: Option<String>,
-        /// It finds the address in ETCDCTL_ENDPOINTS
+        /// Command to run, with the address in ETCDCTL_ENDPOINTS
         #[arg(last = true)]
         command: Vec<String>,
     },
-    /// Print a script that completes `kubectl-conclave` in a shell
+    /// Print a shell completion script
     #[command(after_help = "Example:\n  source <(kubectl conclave completion bash)")]
     Completion { shell: Shell },
 }
@@ -174,7 +173,7 @@ struct Cluster {
 struct Member {
     #[command(flatten)]
     cluster: Cluster,
-    /// As its Pod is called
+    /// Pod name of the member
     member: String,
     #[command(flatten)]
     patience: Patience,
@@ -190,7 +189,7 @@ struct Wish {
 
 #[derive(Args)]
 struct Patience {
-    /// Return as soon as it is asked for
+    /// Return without waiting for the result
     #[arg(long)]
     no_wait: bool,
 }
@@ -241,8 +240,8 @@ async fn run(place: &Place, command: Command) -> Done<ExitCode> {
         Command::Backup { cluster, to, patience } => {
             backup::take(&subject(cluster).await?, to, !patience.no_wait).await?;
         }
-        Command::Restore { cluster, name, backup, from, patience } => {
-            backup::restore(&subject(cluster).await?, name, from, backup, !patience.no_wait).await?;
+        Command::Restore { cluster, name, point, from, patience } => {
+            backup::restore(&subject(cluster).await?, name, from, point, !patience.no_wait).await?;
         }
         Command::RecoverQuorum { survivor: Member { cluster, member: survivor, patience }, accept_data_loss } => {
             let accept_data_loss = accept_data_loss || operation::accepts_data_loss()?;

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_operator::resource::{ConclaveOperation, OperationSpec, OperationStatus, Phase, Task};
+use conclave_operator::resource::{ConclaveOperation, OperationSpec, OperationStatus, Phase, Task, UNOBSERVED};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{Resource, ResourceExt, api::PostParams};
 use serde::{Serialize, de::DeserializeOwned};
@@ -26,9 +26,9 @@ const CONSENT: &str = "data may be lost";
 /// If nobody does.
 pub(crate) fn accepts_data_loss() -> Done<bool> {
     if !stdin().is_terminal() {
-        return Err("writes that only the lost members had will be gone: say `--accept-data-loss`".into());
+        return Err("writes that reached only the lost members will be lost; confirm with `--accept-data-loss`".into());
     }
-    eprint!("Writes that only the lost members had will be gone for good. To go on, type `{CONSENT}`: ");
+    eprint!("Writes that reached only the lost members will be lost permanently. To continue, type `{CONSENT}`: ");
     let mut said = String::new();
     stdin().read_line(&mut said)?;
     if said.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
@@ -49,7 +49,8 @@ pub(crate) enum Word {
 pub(crate) async fn carry_out(subject: &Subject, task: Task, waits: bool) -> Done {
     let spec = OperationSpec { cluster: subject.name.clone(), task, ttl_seconds_after_finished: Some(KEPT_S) };
     let word = |operation: &ConclaveOperation| {
-        let OperationStatus { phase, message, .. } = operation.status.clone()?;
+        let OperationStatus { phase, message, .. } =
+            operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
         Some(match phase {
             Phase::Pending | Phase::Running => Word::UnderWay(message),
             Phase::Succeeded => Word::Done(message),
@@ -73,19 +74,19 @@ where
     let name = requests.create(&PostParams::default(), &asked).await?.name_any();
     let namespace = &subject.namespace;
     if !waits {
-        println!("asked for; `kubectl get {} {name} --namespace {namespace}` says how far it is", K::plural(&()));
+        println!("requested; follow it with `kubectl get {} {name} --namespace {namespace}`", K::plural(&()));
         return Ok(());
     }
     let (began, mut told) = (Instant::now(), String::new());
     let mut looks = tokio::time::interval(LOOK);
     loop {
         looks.tick().await;
-        let request = requests.get_opt(&name).await?.ok_or_else(|| format!("somebody has deleted {name}"))?;
+        let request = requests.get_opt(&name).await?.ok_or_else(|| format!("{name} was deleted"))?;
         match word(&request) {
             None if began.elapsed() > UNHEARD => {
                 return Err(format!(
-                    "no operator has looked at {name}: see whether one runs, and looks after {namespace} \
-                     (`kubectl get deployments --all-namespaces --selector app.kubernetes.io/name=conclave-operator`)"
+                    "no operator has processed {name}; check that one is running and manages {namespace} (`kubectl get \
+             deployments --all-namespaces --selector app.kubernetes.io/name=conclave-operator`)"
                 )
                 .into());
             }

@@ -36,7 +36,7 @@ pub(crate) async fn write(subject: &Subject, output: Option<PathBuf>) -> Done {
     parts.extend(asked(subject, &look).await);
     let path = output.unwrap_or_else(|| format!("{}-report.tar.gz", subject.name).into());
     let mut file = File::create_new(&path)
-        .map_err(|error| format!("cannot make {}: {error}; `--output` names another file", path.display()))?;
+        .map_err(|error| format!("cannot create {}: {error}; choose another file with `--output`", path.display()))?;
     file.write_all(&pack(&subject.name, &parts)?)?;
     println!("{}", path.display());
     Ok(())

@@ -34,7 +34,8 @@ pub(crate) fn screen(look: &Look) -> String {
     if !open.is_empty() {
         out += &format!("\nUnder way:\n{}", open.concat());
     }
-    for condition in status.conditions.iter().filter(needs_a_person) {
+    // Several conditions carry the same reason.
+    if let Some(condition) = status.conditions.iter().rfind(needs_a_person) {
         out += &format!("\nNeeds a person: {}: {}\n", condition.reason, condition.message);
     }
     out
@@ -42,7 +43,7 @@ pub(crate) fn screen(look: &Look) -> String {
 
 fn under_way(operation: &ConclaveOperation) -> Option<String> {
     let status = operation.status.clone().unwrap_or_default();
-    let message = if status.message.is_empty() { "no operator has looked at it yet" } else { status.message.as_str() };
+    let message = if status.message.is_empty() { "not yet processed by an operator" } else { status.message.as_str() };
     (!status.phase.is_over()).then(|| format!("  {}: {message}\n", operation.name_any()))
 }
 
@@ -58,7 +59,7 @@ pub(crate) fn members(look: &Look) -> String {
     rows.extend(all.into_iter().map(|serial| row(look, serial)));
     let mut out = columns(&rows);
     if look.answers.clusters.is_empty() {
-        out += "No member answers, so who leads and who lags is not known.\n";
+        out += "No member responds, so roles and lag are unknown.\n";
     }
     out
 }

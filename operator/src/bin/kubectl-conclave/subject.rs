@@ -16,10 +16,10 @@ use crate::{Done, forward::forward};
 // Which Kubernetes, and where in it. A doc comment would be shown as what the program is for.
 #[derive(Args)]
 pub(crate) struct Place {
-    /// Where the cluster is; that of the context if it is left out
+    /// Namespace of the cluster [default: the context's namespace]
     #[arg(long, short, global = true)]
     namespace: Option<String>,
-    /// Of the kubeconfig; the current one if it is left out
+    /// kubeconfig context [default: the current context]
     #[arg(long, global = true)]
     context: Option<String>,
 }

@@ -39,7 +39,7 @@ fn cluster() -> ConclaveCluster {
         "metadata": { "name": "orders", "namespace": "shop", "uid": uid(0), "resourceVersion": "7" },
         "spec": { "version": "0.4.1", "repair": { "replace": false } },
         "status": { "ready": "2/3", "conditions": [
-            condition("Available", "True", "QuorumServes", "a majority answers"),
+            condition("Available", "True", "QuorumServes", "the cluster has a leader and a quorum"),
             condition("Degraded", "True", "RepairDisabled", "member 3 has been silent for more than 300 s: bring it back"),
         ] },
     }))
@@ -75,7 +75,7 @@ fn objects() -> Objects {
         "apiVersion": "conclave.dev/v1alpha1", "kind": "ConclaveOperation",
         "metadata": { "name": "orders-x7k2p", "uid": uid(9) },
         "spec": { "cluster": "orders", "task": { "restart": {} } },
-        "status": { "phase": "Running", "message": "Pods that are still to be exchanged: 2" },
+        "status": { "phase": "Running", "message": "Pods left to restart: 2" },
     }));
     Objects {
         pods: (1..=3).map(pod).collect(),
@@ -101,6 +101,7 @@ fn look(objects: Objects) -> Look {
         (MemberId(id), InfoResponse { version: "0.4.1".to_owned(), db_size: 700 << 20, ..InfoResponse::default() })
     };
     let led = Led {
+        no_space: false,
         url: String::new(),
         cluster: CLUSTER,
         leader: MemberId(1),
@@ -110,7 +111,12 @@ fn look(objects: Objects) -> Look {
         verdicts: BTreeMap::new(),
         corrupt: BTreeSet::new(),
     };
-    let answers = Answers { clusters: BTreeSet::from([CLUSTER]), infos: (1..=2).map(info).collect(), led: Some(led) };
+    let answers = Answers {
+        replaying: false,
+        clusters: BTreeSet::from([CLUSTER]),
+        infos: (1..=2).map(info).collect(),
+        led: Some(led),
+    };
     let mut silences = Silences::default();
     silences.note(1_000, &answers);
     let seen = objects.observed(1_000, &answers, &silences).unwrap();
@@ -134,7 +140,7 @@ fn nobody_answers() {
     let answers = Answers::default();
     let seen = objects.observed(1_000, &answers, &Silences::default()).unwrap();
     let members = status::members(&Look { objects, answers, seen });
-    assert!(members.contains("orders-3") && members.contains("No member answers"), "{members}");
+    assert!(members.contains("orders-3") && members.contains("No member responds"), "{members}");
     assert!(!members.contains("silent"), "that is not known: {members}");
 }
 

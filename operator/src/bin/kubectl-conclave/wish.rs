@@ -40,7 +40,7 @@ pub(crate) async fn settled(subject: &Subject, wanted: Option<i64>) -> Done {
             continue;
         }
         if cluster.spec.paused || progress.reason == "Settled" {
-            println!("{}", if cluster.spec.paused { "nothing is touched any more" } else { progress.message.as_str() });
+            println!("{}", if cluster.spec.paused { "the cluster is paused" } else { progress.message.as_str() });
             return Ok(());
         }
         if progress.message != told {
@@ -49,7 +49,7 @@ pub(crate) async fn settled(subject: &Subject, wanted: Option<i64>) -> Done {
         }
         let needs_a_person = progress.status == "False";
         if needs_a_person && since.elapsed() > BLOCKED {
-            return Err(format!("{told}; `kubectl conclave status {}` says what to do", subject.name).into());
+            return Err(format!("{told}; see `kubectl conclave status {}`", subject.name).into());
         }
     }
 }

@@ -1,0 +1,49 @@
+//! Tells the operator's objects from others that have the same name.
+
+use std::fmt::Debug;
+
+use k8s_openapi::{NamespaceResourceScope, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use kube::{Api, Client, Resource, api::ListParams};
+use serde::de::DeserializeOwned;
+
+use super::refusal::Refusal;
+
+/// Reads the metadata of the object that has the name of `wanted`. The caches cannot tell: they hold labelled objects only.
+///
+/// # Errors
+/// [`Refusal::NameConflict`] if the object exists and is not ours.
+pub(super) async fn find<K>(
+    client: &Client,
+    wanted: &K,
+    is_ours: impl Fn(&ObjectMeta) -> bool,
+) -> Result<Option<ObjectMeta>, Refusal>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let name = wanted.meta().name.clone().unwrap_or_default();
+    let api: Api<K> = Api::namespaced(client.clone(), wanted.meta().namespace.as_deref().unwrap_or_default());
+    // The operator has permission to list, but not to get.
+    let found = api.list_metadata(&ListParams::default().fields(&format!("metadata.name={name}"))).await?.items.pop();
+    match found.map(|object| object.metadata) {
+        Some(meta) if !is_ours(&meta) => Err(Refusal::NameConflict { kind: K::kind(&()).into_owned(), name }),
+        meta => Ok(meta),
+    }
+}
+
+/// Turns `AlreadyExists` into a name conflict, unless the existing object has the same value of `label` and the view was only
+/// out of date.
+pub(super) async fn explain<K, T>(
+    client: &Client,
+    wanted: &K,
+    label: &str,
+    created: Result<T, kube::Error>,
+) -> Result<T, Refusal>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    if matches!(&created, Err(kube::Error::Api(status)) if status.is_already_exists()) {
+        let value = |meta: &ObjectMeta| meta.labels.as_ref().and_then(|labels| labels.get(label).cloned());
+        find(client, wanted, |meta| value(meta) == value(wanted.meta())).await?;
+    }
+    Ok(created?)
+}

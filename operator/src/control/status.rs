@@ -1,0 +1,115 @@
+//! Writes a cluster's status, events and metrics.
+
+use k8s_openapi::{
+    apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
+    jiff::Timestamp,
+};
+use kube::{
+    Api, Resource,
+    api::{ApiResource, DynamicObject, Patch, PatchParams},
+    core::PartialObjectMetaExt,
+    runtime::events::{Event, EventType},
+};
+use serde_json::{Value, json};
+
+use super::{Operator, look::Look, refusal::Refusal};
+use crate::{
+    certificates::Standing,
+    metrics::Health,
+    plan::Plan,
+    report::{self, Problem},
+    resource::{ClusterStatus, ConclaveCluster},
+};
+
+/// The results of one reconciliation.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// None if certificates were not checked.
+    pub(super) certificates: Option<Result<Standing, Refusal>>,
+    /// Why the planned step failed.
+    pub(super) step: Option<Refusal>,
+    /// Failures of Services, the budget, operations and users.
+    pub(super) failures: Vec<Refusal>,
+}
+
+impl Operator {
+    pub(super) async fn report(&self, look: &Look, plan: &Plan, outcome: &Outcome) -> Result<(), Refusal> {
+        let Look { objects, answers, seen } = look;
+        let (cluster, now) = (&objects.cluster, Time(Timestamp::now()));
+        let refused = outcome.step.as_ref().map(ToString::to_string);
+        let mut new = report::report(cluster, seen, &objects.pods, plan, refused.as_deref(), &now);
+        let mut problems: Vec<_> = Problem::blocked(plan, &objects.pods).into_iter().collect();
+        problems.extend(answers.led.as_ref().is_some_and(|led| led.no_space).then(Problem::no_space));
+        problems.extend(outcome.step.as_ref().map(|refusal| refusal.problem("StepRefused")));
+        problems.extend(outcome.failures.iter().map(|refusal| refusal.problem("ReconcileFailed")));
+        if let Some(result) = &outcome.certificates {
+            let standing = result.as_ref().cloned().map_err(ToString::to_string);
+            new.conditions.push(report::certificates(cluster, &standing, &now));
+            problems.extend(result.as_ref().err().map(|refusal| refusal.problem("CertificatesUnusable")));
+        }
+        report::add_readiness(&mut new, cluster, &objects.pods, &problems, &now);
+        self.write_status(&cluster.metadata, seen.wanted.replicas.into(), cluster.status.clone(), &new, &problems).await
+    }
+
+    /// Reports that the cluster cannot be interpreted. It is read untyped, because its specification may be the cause.
+    pub(super) async fn report_invalid(&self, meta: &ObjectMeta, refusal: &Refusal) -> Result<(), Refusal> {
+        let data = self.untyped(meta).get(meta.name.as_deref().unwrap_or_default()).await?.data;
+        let old: ClusterStatus = serde_json::from_value(data["status"].clone()).unwrap_or_default();
+        let problem = refusal.problem("InvalidState");
+        let new = report::unknown(&old, meta.generation, &problem, &Time(Timestamp::now()));
+        self.write_status(meta, data["spec"]["replicas"].as_i64().unwrap_or(0), Some(old), &new, &[problem]).await
+    }
+
+    /// Writes the status if it changed, with a warning event for each new problem.
+    async fn write_status(
+        &self,
+        meta: &ObjectMeta,
+        replicas: i64,
+        old: Option<ClusterStatus>,
+        new: &ClusterStatus,
+        problems: &[Problem],
+    ) -> Result<(), Refusal> {
+        let name = meta.name.as_deref().unwrap_or_default();
+        let health = Health {
+            voters: new.replicas.unwrap_or(0).into(),
+            wanted: replicas,
+            conditions: new.conditions.iter().map(|one| (one.type_.clone(), one.status == "True")).collect(),
+        };
+        self.metrics.set_health(meta.namespace.as_deref().unwrap_or_default(), name, health);
+        let old = ClusterStatus { progress: None, ..old.unwrap_or_default() };
+        if *new == old {
+            return Ok(());
+        }
+        for problem in problems {
+            if !old.conditions.iter().any(|old| old.message.contains(&problem.message)) {
+                self.publish(meta, EventType::Warning, &problem.reason, &problem.message).await;
+            }
+        }
+        let mut status = serde_json::to_value(new).unwrap_or_default();
+        // A field that is left out of a merge patch would keep its old value.
+        for field in ["leader", "replicas", "ready"] {
+            status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
+        }
+        self.untyped(meta)
+            .patch_status(name, &PatchParams::default(), &Patch::Merge(json!({ "status": status })))
+            .await?;
+        Ok(())
+    }
+
+    fn untyped(&self, meta: &ObjectMeta) -> Api<DynamicObject> {
+        let resource = ApiResource::erase::<ConclaveCluster>(&());
+        Api::namespaced_with(self.client.clone(), meta.namespace.as_deref().unwrap_or_default(), &resource)
+    }
+
+    /// Records an event for a cluster. A failure is only logged.
+    pub(super) async fn publish(&self, cluster: &ObjectMeta, type_: EventType, reason: &str, note: &str) {
+        // Events with the same action are merged, and only the first note survives.
+        let action = note[..note.floor_char_boundary(128)].to_owned();
+        let note = Some(note[..note.floor_char_boundary(1_000)].to_owned());
+        let event = Event { type_, reason: reason.to_owned(), note, action, secondary: None };
+        let reference = cluster.clone().into_request_partial::<ConclaveCluster>().object_ref(&());
+        if let Err(error) = self.recorder.publish(&event, &reference).await {
+            tracing::warn!(%error, "cannot record event");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Security contexts that satisfy the `restricted` Pod Security Standard and OpenShift's `restricted-v2` policy.
+
+use k8s_openapi::api::core::v1::{Capabilities, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext};
+
+use super::pod::CERTIFICATES;
+use crate::resource::ConclaveCluster;
+
+/// The unprivileged user and group of the image.
+const DEFAULT_ID: i64 = 65_532;
+
+pub(super) fn pod_context(cluster: &ConclaveCluster) -> PodSecurityContext {
+    let id = Some(DEFAULT_ID);
+    let default =
+        PodSecurityContext { run_as_user: id, run_as_group: id, fs_group: id, ..PodSecurityContext::default() };
+    let mut context = cluster.spec.pod.security_context.clone().unwrap_or(default);
+    context.run_as_non_root.get_or_insert(true);
+    context.fs_group_change_policy.get_or_insert_with(|| "OnRootMismatch".to_owned());
+    context
+        .seccomp_profile
+        .get_or_insert_with(|| SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None });
+    context
+}
+
+pub(super) fn restricted() -> SecurityContext {
+    SecurityContext {
+        allow_privilege_escalation: Some(false),
+        read_only_root_filesystem: Some(true),
+        capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
+        ..SecurityContext::default()
+    }
+}
+
+/// Leaves the user and group IDs to the platform, unless the cluster sets its own security context.
+pub fn omit_default_ids(cluster: &ConclaveCluster, pod: &mut Pod) {
+    let Some(spec) = pod.spec.as_mut().filter(|_| cluster.spec.pod.security_context.is_none()) else { return };
+    let context = spec.security_context.get_or_insert_default();
+    (context.run_as_user, context.run_as_group, context.fs_group) = (None, None, None);
+    share_secrets(spec);
+}
+
+/// Without an `fsGroup` the certificate files belong to root, so any user inside the container must be able to read them.
+pub(super) fn share_secrets(spec: &mut PodSpec) {
+    if spec.security_context.as_ref().is_some_and(|context| context.fs_group.is_some()) {
+        return;
+    }
+    let volumes = spec.volumes.iter_mut().flatten().filter(|volume| volume.name == CERTIFICATES);
+    volumes.filter_map(|volume| volume.secret.as_mut()).for_each(|secret| secret.default_mode = Some(0o444));
+}

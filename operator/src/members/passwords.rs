@@ -1,0 +1,66 @@
+//! Sets and revokes the passwords that come from Secrets.
+
+use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
+use tonic::{Code, Status, transport::Channel};
+
+use super::{Credentials, rights::reach};
+use crate::access::ROOT;
+
+/// A role without permissions. It marks users whose password the operator set, and must therefore revoke.
+pub const PASSWORD_ROLE: &str = "conclave.dev-password";
+
+/// A password that is never shown or stored in clear.
+pub(super) fn unguessable() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// Sets a user's password, or revokes it if `password` is None. Authentication must be enabled. A password that is already
+/// correct is not written again, because that would invalidate the user's tokens.
+///
+/// # Errors
+/// If the leader rejects a request or does not respond.
+pub async fn set_password(
+    leader_url: &str,
+    tls: Option<&Credentials>,
+    user: &str,
+    password: Option<&str>,
+) -> Result<(), Status> {
+    let mut client = reach(leader_url, tls).await?;
+    let (name, role) = (|| user.to_owned(), || PASSWORD_ROLE.to_owned());
+    let change = |password| pb::AuthUserChangePasswordRequest { name: name(), password, ..Default::default() };
+    let Some(password) = password else {
+        client.user_change_password(change(unguessable())).await?;
+        return client.user_revoke_role(pb::AuthUserRevokeRoleRequest { name: name(), role: role() }).await.map(drop);
+    };
+    let mut roles = client.user_get(pb::AuthUserGetRequest { name: name() }).await?.into_inner().roles;
+    if !roles.contains(&role()) {
+        if !client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles.contains(&role()) {
+            client.role_add(pb::AuthRoleAddRequest { name: role() }).await?;
+        }
+        client.user_grant_role(pb::AuthUserGrantRoleRequest { user: name(), role: role() }).await?;
+        roles.push(role());
+    }
+    match client.authenticate(pb::AuthenticateRequest { name: name(), password: password.to_owned() }).await {
+        Err(status) if status.message().contains("no password user") => recreate(&mut client, user, roles).await?,
+        Err(status) if status.code() == Code::InvalidArgument => {}
+        result => return result.map(drop),
+    }
+    client.user_change_password(change(password.to_owned())).await.map(drop)
+}
+
+/// As in etcd, a user that was created without a password can never get one.
+async fn recreate(client: &mut AuthClient<Channel>, user: &str, roles: Vec<String>) -> Result<(), Status> {
+    if user == ROOT {
+        return Err(Status::failed_precondition(
+            "root was created without a password; set `auth: Disabled`, run `conclavectl user delete root`, then set `auth: Enabled`",
+        ));
+    }
+    client.user_delete(pb::AuthUserDeleteRequest { name: user.to_owned() }).await?;
+    client
+        .user_add(pb::AuthUserAddRequest { name: user.to_owned(), password: unguessable(), ..Default::default() })
+        .await?;
+    for role in roles {
+        client.user_grant_role(pb::AuthUserGrantRoleRequest { user: user.to_owned(), role }).await?;
+    }
+    Ok(())
+}

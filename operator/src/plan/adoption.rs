@@ -1,0 +1,67 @@
+//! Resumes a cluster from its disks after the resource was recreated or lost its status.
+//!
+//! An empty cluster is never started beside existing disks, and `bootstrap` is ignored: the disks hold the newer data.
+
+use std::collections::BTreeSet;
+
+use super::{
+    observed::{Cluster, DiskState, Observed, Roster, Serial, Stage, Status},
+    step::{Plan, Reason, Step},
+    upkeep,
+};
+
+pub(super) fn adopt(seen: &Observed) -> Plan {
+    if seen.disks.values().all(|disk| disk.state == DiskState::Leaving) {
+        return Plan::wait("the claims of the earlier cluster to be deleted");
+    }
+    let disks = || seen.disks.values().filter(|disk| !disk.kept && disk.member.is_some());
+    if disks().next().is_none() {
+        return Plan::blocked(
+            Reason::DisksOfBefore,
+            "claims of an earlier cluster exist, but none belongs to an active member",
+            "restore the claims of its members, choose another cluster name, or delete the claims if their data is not needed",
+        );
+    }
+    let mut ids: BTreeSet<_> = disks().filter_map(|disk| disk.cluster).collect();
+    if let Cluster::Split(responding) = &seen.cluster {
+        ids.extend(responding);
+    }
+    if ids.len() > 1 {
+        let ids: Vec<_> = ids.iter().map(|id| format!("{:x}", id.0)).collect();
+        return Plan::blocked(
+            Reason::DisksOfBefore,
+            format!("the existing claims belong to more than one cluster ({})", ids.join(", ")),
+            "label the claims that should not be used with conclave.dev/kept=true, and delete their Pods",
+        );
+    }
+    let Some(&cluster) = ids.first() else {
+        // These Pods refuse an empty disk and another member's disk, so starting them is safe.
+        let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
+        return upkeep::make_pods(seen, None).unwrap_or_else(wait);
+    };
+    let stage = Stage::Running { cluster, operation: None };
+    let status = Status { next_serial: unused_serial(seen), stage, ..seen.status.clone() };
+    Plan::act(Step::Note(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
+}
+
+/// The next serial. After an adoption the cluster may list a member whose disk is gone, so the status alone is not enough.
+pub(super) fn unused_serial(seen: &Observed) -> Serial {
+    let listed =
+        seen.roster().into_iter().flat_map(|roster| roster.members.values()).filter_map(|member| member.serial);
+    let used = seen.disks.keys().chain(seen.pods.keys()).copied().chain(listed);
+    used.map(|serial| Serial(serial.0.saturating_add(1))).fold(seen.status.next_serial, Serial::max)
+}
+
+/// Blocks if a disk's member is listed under another address. Its Pod and disk would otherwise be deleted as leftovers.
+pub(super) fn check_addresses(seen: &Observed, roster: &Roster) -> Option<Plan> {
+    let (serial, _) = seen.disks.iter().find(|(serial, disk)| {
+        let listed = disk.member.and_then(|id| roster.members.get(&id));
+        !disk.kept && listed.is_some_and(|member| member.serial != Some(**serial))
+    })?;
+    Some(Plan::blocked(
+        Reason::DisksOfBefore,
+        format!("the cluster lists {serial} under another peer URL"),
+        "set `storage.whenDeleted: Retain` and recreate this resource with its original namespace and `tls.mode`, \
+         or correct the URL with `conclavectl member update`",
+    ))
+}

@@ -1,0 +1,172 @@
+//! The conditions `Ready`, `Reconciling` and `Stalled`, as kstatus (Helm, Flux) reads them.
+//!
+//! `Stalled` makes those tools fail a deployment at once, so it is reserved for problems that only a user can solve.
+
+use k8s_openapi::{
+    api::core::v1::Pod,
+    apimachinery::pkg::apis::meta::v1::{Condition, Time},
+};
+use kube::ResourceExt;
+
+use super::{Said, condition, pods};
+use crate::{
+    manifest::serial_of,
+    plan::{Plan, Reason},
+    resource::{
+        BackupPhase, BackupStatus, ClusterStatus, ConclaveBackup, ConclaveCluster, ConclaveOperation, OperationStatus,
+        Phase,
+    },
+};
+
+const NO_SPACE: &str = "NoSpace";
+
+/// Something that keeps a cluster from being ready.
+#[derive(Clone, Debug)]
+pub struct Problem {
+    pub reason: String,
+    pub message: String,
+    /// Retrying will not solve it.
+    pub needs_user: bool,
+}
+
+impl Problem {
+    #[must_use]
+    pub fn no_space() -> Self {
+        let message = "the NOSPACE alarm is raised and writes are rejected: delete keys and compact, or increase \
+                       `server.quotaBytes` or `storage.size`; then run `conclavectl alarm disarm`";
+        Self { reason: NO_SPACE.to_owned(), message: message.to_owned(), needs_user: true }
+    }
+
+    /// Why the planner is blocked, if it is.
+    #[must_use]
+    pub fn blocked(plan: &Plan, pods: &[Pod]) -> Option<Self> {
+        let Plan::Blocked(blocked) = plan else { return None };
+        let output = pods::last_words(pods).filter(|_| blocked.reason == Reason::BootstrapFailed);
+        let output = output.map_or_else(String::new, |output| format!(" ({output})"));
+        let message = format!("{}{output}: {}", blocked.message, blocked.what_to_do);
+        Some(Self { reason: format!("{:?}", blocked.reason), message, needs_user: true })
+    }
+}
+
+/// Which of the three conditions is true.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    Reconciling,
+    Stalled,
+    /// Stopped on request. There is no `Ready` condition: true would be wrong, and kstatus would wait for ever on false.
+    Suspended,
+}
+
+impl Readiness {
+    pub(crate) fn conditions(
+        self,
+        reason: &str,
+        message: &str,
+        old: &[Condition],
+        generation: Option<i64>,
+        now: &Time,
+    ) -> Vec<Condition> {
+        let all = [("Ready", Self::Ready), ("Reconciling", Self::Reconciling), ("Stalled", Self::Stalled)];
+        // By convention, `Reconciling` and `Stalled` are present only while they are true.
+        let present =
+            all.into_iter().filter(|(_, state)| *state == self || (*state == Self::Ready && self != Self::Suspended));
+        present
+            .map(|(kind, state)| condition(kind, Said::new(state == self, reason, message), old, generation, now))
+            .collect()
+    }
+}
+
+/// Adds the conditions to a status from [`report`](super::report), and puts the first problem in the summary.
+pub fn add_readiness(
+    status: &mut ClusterStatus,
+    cluster: &ConclaveCluster,
+    pods: &[Pod],
+    problems: &[Problem],
+    now: &Time,
+) {
+    let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
+    let generation = cluster.metadata.generation;
+    let is_working = status.conditions.iter().any(|one| one.type_ == "Progressing" && one.status == "True");
+    let unready = pods
+        .iter()
+        .filter(|pod| serial_of(&pod.metadata).is_some() && !pods::is_ready(pod))
+        .map(ResourceExt::name_any)
+        .min();
+    let summary = status.summary.get_or_insert_default();
+    let (state, reason, message) = if let Some(first) = problems.first() {
+        // Work in progress, such as the rollout of a larger quota, may still solve the problem.
+        let is_stalled = !is_working && problems.iter().any(|problem| problem.needs_user);
+        let messages: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
+        summary.clone_from(&first.reason);
+        (
+            if is_stalled { Readiness::Stalled } else { Readiness::Reconciling },
+            first.reason.as_str(),
+            messages.join("; "),
+        )
+    } else if cluster.spec.paused || (cluster.spec.hibernate && !is_working) {
+        return;
+    } else if is_working {
+        (Readiness::Reconciling, "Progressing", summary.clone())
+    } else if let Some(pod) = unready {
+        *summary = format!("waiting for Pod {pod} to become ready");
+        (Readiness::Reconciling, "PodNotReady", summary.clone())
+    } else {
+        (Readiness::Ready, "Serving", "all members serve clients".to_owned())
+    };
+    if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
+        for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
+            let new = condition(kind, Said::new(holds, NO_SPACE, &problem.message), old, generation, now);
+            let healthy = status.conditions.iter_mut().filter(|one| one.type_ == kind && one.status != new.status);
+            healthy.for_each(|one| one.clone_from(&new));
+        }
+    }
+    status.conditions.extend(state.conditions(reason, &message, old, generation, now));
+}
+
+/// The status of a cluster that cannot be observed. It drops everything that may be out of date.
+#[must_use]
+pub fn unknown(old: &ClusterStatus, generation: Option<i64>, problem: &Problem, now: &Time) -> ClusterStatus {
+    let mut conditions =
+        Readiness::Stalled.conditions(&problem.reason, &problem.message, &old.conditions, generation, now);
+    let progress = Said::new(false, "NeedsAPerson", &problem.message);
+    conditions.push(condition("Progressing", progress, &old.conditions, generation, now));
+    ClusterStatus {
+        observed_generation: generation,
+        summary: Some(problem.reason.clone()),
+        conditions,
+        progress: None,
+        ready: None,
+        replicas: None,
+        leader: None,
+        ..old.clone()
+    }
+}
+
+/// Completes the new status of an operation.
+#[must_use]
+pub fn operation(operation: &ConclaveOperation, new: OperationStatus, now: &Time) -> OperationStatus {
+    let state = match new.phase {
+        Phase::Pending | Phase::Running => Readiness::Reconciling,
+        Phase::Succeeded => Readiness::Ready,
+        Phase::Rejected => Readiness::Stalled,
+    };
+    let old = operation.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
+    let observed_generation = operation.metadata.generation;
+    let conditions = state.conditions(&format!("{:?}", new.phase), &new.message, old, observed_generation, now);
+    OperationStatus { observed_generation, conditions, ..new }
+}
+
+/// Completes the new status of a backup.
+#[must_use]
+pub fn backup(backup: &ConclaveBackup, new: BackupStatus, now: &Time) -> BackupStatus {
+    let state = match new.phase {
+        BackupPhase::Pending | BackupPhase::Running => Readiness::Reconciling,
+        BackupPhase::Succeeded => Readiness::Ready,
+        BackupPhase::Failed => Readiness::Stalled,
+    };
+    let observed_generation = backup.metadata.generation;
+    let conditions =
+        state.conditions(&format!("{:?}", new.phase), &new.message, &new.conditions, observed_generation, now);
+    BackupStatus { observed_generation, conditions, ..new }
+}

@@ -1,0 +1,95 @@
+//! A resource without a status resumes the cluster on its disks, or refuses to guess.
+
+use conclave_operator::{
+    manifest,
+    members::{Answers, Silences},
+    observe::{MEMBER, Objects},
+    plan::{ClusterId, Disk, Kind, MemberId, Mode, Observed, Reason, Serial, Stage, Status, Step},
+    resource::Unreadable,
+};
+use serde_json::json;
+
+use crate::{
+    observing::{objects, stored},
+    situations::{CLUSTER, NOW_S, begins, disk, id, member, nothing, reason, settled, step, with},
+};
+
+const OTHER: Option<ClusterId> = Some(ClusterId(0xc2));
+
+fn with_disks(disks: &[(u32, Disk)]) -> Observed {
+    with(nothing(3), |seen| seen.disks = disks.iter().map(|(serial, disk)| (Serial(*serial), *disk)).collect())
+}
+
+fn adopted(seen: &Observed) -> Status {
+    let Step::Note(status) = step(seen) else { panic!("not adopted") };
+    assert_eq!(status.stage, Stage::Running { cluster: CLUSTER, operation: None });
+    status
+}
+
+#[test]
+fn disks_of_removed_members_are_skipped_and_their_serials_not_reused() {
+    let removed = Disk { kept: true, cluster: OTHER, ..disk(9) };
+    assert_eq!(adopted(&with_disks(&[(2, disk(2)), (5, disk(5)), (9, removed)])).next_serial, Serial(10));
+}
+
+#[test]
+fn mixed_removed_or_unlabelled_disks_block() {
+    for seen in [
+        with_disks(&[(1, disk(1)), (2, Disk { cluster: OTHER, ..disk(2) })]),
+        with_disks(&[(1, Disk { kept: true, ..disk(1) })]),
+        with_disks(&[(1, Disk { member: None, cluster: None, ..disk(1) })]),
+    ] {
+        assert_eq!(reason(&seen), Reason::DisksOfBefore);
+    }
+}
+
+#[test]
+fn the_serial_of_a_member_without_a_disk_is_not_reused() {
+    let seen = with(settled(3), |seen| {
+        seen.disks.remove(&Serial(3));
+        seen.pods.remove(&Serial(3));
+        seen.status.next_serial = Serial(3);
+        member(seen, 3).silent_since_s = Some(NOW_S);
+    });
+    assert_eq!(begins(&seen), Kind::Add { serial: Serial(4), instead_of: Some(id(3)) });
+}
+
+#[test]
+fn disks_that_do_not_fit_the_member_list_are_never_deleted() {
+    assert_eq!(reason(&with(settled(1), |seen| member(seen, 1).serial = None)), Reason::DisksOfBefore);
+    for cluster in [None, OTHER] {
+        let seen = with(settled(1), |seen| seen.disks.extend([(Serial(7), Disk { cluster, ..disk(7) })]));
+        assert_eq!(step(&seen), Step::KeepDisk { serial: Serial(7) });
+    }
+}
+
+/// A claim without a cluster ID, and a resource that asks for a restore.
+fn with_old_claim() -> Objects {
+    let mut objects =
+        objects(&json!({ "version": "0.4.1", "bootstrap": { "restore": { "place": { "claim": "b" } } } }));
+    let claim = manifest::disk(&objects.cluster, Serial(2), 8 << 30);
+    objects.claims.push(stored(&claim, &json!({ "metadata": { "labels": { MEMBER: "ab" } } })));
+    objects
+}
+
+#[test]
+fn a_claim_without_a_cluster_id_is_adopted_once_its_member_responds() {
+    let observe = |answers: &Answers| with_old_claim().observed(NOW_S, answers, &Silences::default()).unwrap();
+    let resume = Step::CreatePod { serial: Serial(2), mode: Mode::Resume(Some(MemberId(0xab))) };
+    assert_eq!(step(&observe(&Answers::default())), resume);
+    let from = |id| Answers {
+        clusters: [CLUSTER].into(),
+        infos: [(MemberId(id), Default::default())].into(),
+        ..Answers::default()
+    };
+    assert_eq!(step(&observe(&from(0xff))), resume);
+    assert_eq!(adopted(&observe(&from(0xab))).next_serial, Serial(3));
+}
+
+#[test]
+fn a_claim_from_another_namespace_is_refused() {
+    let mut objects = with_old_claim();
+    objects.cluster.metadata.namespace = Some("copy".to_owned());
+    let observed = objects.observed(NOW_S, &Answers::default(), &Silences::default());
+    assert!(matches!(observed, Err(Unreadable::MovedDisk { .. })), "{observed:?}");
+}
