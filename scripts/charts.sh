@@ -126,4 +126,38 @@ refuse conclave-operator extraEnv --set extraEnv.HTTPS_PROXY=proxy
 refuse conclave-operator digest --set image.digest=latest
 refuse conclave-operator "serviceAccount.name is needed" --set serviceAccount.create=false
 refuse conclave-operator watchNamespaces --set watchNamespaces=shop
+refuse conclave-cluster extraArgs --set 'server.extraArgs={max-txn-ops}'
+refuse conclave-cluster "no entry in users" --set passwordSecrets.app.name=a,passwordSecrets.app.key=b
+refuse conclave-cluster "only one of" --set "backup.schedule=0 2 * * *" --set backup.continuous.fullEverySeconds=60
+
+# omits PATTERN RELEASE CHART ARGUMENT...: the chart renders, and no line matches
+omits() {
+  "$helm" template "$2" "charts/$3" "${@:4}" >"$work/log"
+  if grep -E -- "$1" "$work/log"; then fail "$3 renders $1 with ${*:4}"; fi
+}
+for chart in conclave-operator conclave-cluster; do
+  omits '(runAs(User|Group)|fsGroup): [0-9]' trial "$chart" --api-versions security.openshift.io/v1
+  omits ': 2024([,}]|$)' 2024 "$chart" --namespace 2024 --set networkPolicy.enabled=true --set-string fullnameOverride=2024
+done
+omits ': 2024([,}]|$)' trial conclave-operator --set-string namespace=2024
+omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave-operator/ci/namespaced-values.yaml
+omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop
+omits '^  name: "conclave-operator"' con conclave-operator
+
+# Both charts work as dependencies, and each alias gets its own cluster.
+mkdir "$work/shop"
+cp -r charts "$work/shop"
+cat >"$work/shop/Chart.yaml" <<'Y'
+apiVersion: v2
+name: shop
+version: 1.0.0
+dependencies:
+  - {name: conclave-operator, version: "*", condition: conclave-operator.enabled}
+  - {name: conclave-cluster, version: "*", alias: locks, condition: locks.enabled}
+  - {name: conclave-cluster, version: "*", alias: config}
+Y
+"$helm" template shop "$work/shop" --set conclave-operator.enabled=true,locks.enabled=true >"$work/log"
+for name in shop-locks shop-config; do
+  grep -qx "  name: \"$name\"" "$work/log" || fail "no cluster $name in a parent chart"
+done
 echo "step passed: charts"

@@ -1,112 +1,124 @@
 ## @section Cluster
 
-## @param replicas Members: 1 to try things out, 3 to lose one, 5 to lose two
+## @param replicas Number of members: 1 for testing, 3 to tolerate one failure, 5 to tolerate two
 replicas: 3
-## @param version Of the server; empty: that of this chart
+## @param version Server version, which is also the image tag. Defaults to the chart's appVersion
 version: ""
-## @param paused Leave everything as it is
+## @param paused Stop the operator from changing this cluster
 paused: false
 ## @param hibernate Stop all Pods and keep the disks
 hibernate: false
-## @param image Where the image comes from, as `{repository: …, digest: …, pullPolicy: …, pullSecrets: […]}`
+## @param image Image settings: `repository`, `digest`, `pullPolicy`, `pullSecrets`
 image: {}
 
 storage:
-  ## @param storage.size Of each member's disk; it can grow later, and not shrink
+  ## @param storage.size Size of each member's disk. It can grow but not shrink
   size: 8Gi
-  ## @param storage.storageClassName Empty: the default of the Kubernetes cluster; it cannot be changed later
+  ## @param storage.storageClassName Storage class; empty selects the default class. Immutable
   storageClassName: ""
-  ## @param storage.whenDeleted What becomes of the disks when the cluster is deleted: `Retain` or `Delete`
+  ## @param storage.whenDeleted Whether to `Retain` or `Delete` the disks when the cluster is deleted
   whenDeleted: Retain
-  ## @param storage.whenScaled What becomes of the disk of a member that has left: `Retain` or `Delete`
+  ## @param storage.whenScaled Whether to `Retain` or `Delete` the disk of a removed member
   whenScaled: Delete
+  ## @param storage.labels Extra labels for new claims
+  labels: {}
+  ## @param storage.annotations Annotations for new claims
+  annotations: {}
 
 tls:
-  ## @param tls.mode `Auto`: the operator makes certificates; `Secrets`: somebody else does; or `Disabled`. It cannot be changed later
+  ## @param tls.mode `Auto` (the operator issues certificates), `Secrets` (you provide them) or `Disabled`. Immutable
   mode: Auto
-  ## @param tls.hosts Names and addresses by which clients outside of Kubernetes reach the cluster, for `Auto`
+  ## @param tls.hosts Extra DNS names and IP addresses for the server certificate, in mode `Auto`
   hosts: []
-  ## @param tls.secrets What somebody else fills, for `Secrets`, as `{members: …, client: …}`
+  ## @param tls.secrets Secret names for mode `Secrets`, as `{members: …, client: …}`
   secrets: {}
 
-## @param auth `Enabled`: clients may do only what users are permitted; `Disabled`: everything; `Unmanaged`: as people have it (`auth enable`)
+## @param auth Authentication: `Enabled`, `Disabled`, or `Unmanaged` (left to `conclavectl auth`)
 auth: Unmanaged
-## @param users Who may do what with which keys, as `{billing: [{prefix: /billing/, access: ReadWrite}]}`; each gets a certificate in a Secret
+## @param users Permissions by user, as `{billing: [{prefix: /billing/, access: ReadWrite}]}`. Each user gets a certificate in a Secret
 users: {}
+## @param passwordSecrets Passwords by user, as `{billing: {name: SECRET, key: KEY}}`. Each Secret needs the label `conclave.dev/cluster`
+passwordSecrets: {}
+## @param rootPasswordSecret Password of `root`, as `{name: SECRET, key: KEY}`. The Secret needs the label `conclave.dev/cluster`
+rootPasswordSecret: {}
 
-## @param server Settings of the server: `quotaBytes`, `autoCompaction`, `heartbeatMs`, `electionMs`, `maxRequestBytes`, `logLevel`
+## @param server Server settings: `quotaBytes`, `autoCompaction`, `heartbeatMs`, `electionMs`, `maxRequestBytes`, `logLevel`, `extraArgs`
 server: {}
 
 ## @section Pods and service
 
-## @param pod `labels`, `annotations`, `resources`, `nodeSelector`, `affinity`, `tolerations`, `topologySpreadConstraints`, `priorityClassName`, `serviceAccountName`
+## @param pod Pod settings: `labels`, `annotations`, `resources`, `nodeSelector`, `affinity`, `tolerations`, `topologySpreadConstraints`, `priorityClassName`, `serviceAccountName`, `securityContext`, `env`, `volumes`, `volumeMounts`, `sidecars`
 pod: {}
-## @param service `type` and `annotations` of the service that clients use
+## @param service Service settings: `type`, `labels`, `annotations`, `loadBalancerSourceRanges`, `ipFamilyPolicy`, `ipFamilies`
 service: {}
 
-## @section Upkeep
+## @section Updates and repair
 
 update:
-  ## @param update.strategy `Auto`, or `Supervised`: when an annotation says so
+  ## @param update.strategy `Auto`, or `Supervised` to wait for approval through an annotation
   strategy: Auto
-  ## @param update.minReadySeconds For how long all others must have run before the next Pod is exchanged
+  ## @param update.minReadySeconds Seconds that all other members must have run before the next Pod is replaced
   minReadySeconds: 10
 repair:
-  ## @param repair.replace Another member takes the place of one that is lost
+  ## @param repair.replace Replace lost members automatically
   replace: true
-  ## @param repair.silentSeconds Who is silent for so long is lost
+  ## @param repair.silentSeconds Seconds that a member may be unreachable before it counts as lost
   silentSeconds: 300
 
 ## @section Backups
 
 backup:
-  ## @param backup.schedule When backups are taken: minute, hour, day, month and weekday in UTC, as `0 */6 * * *`; empty: never
+  ## @param backup.schedule Cron schedule in UTC, such as `0 */6 * * *`. Empty disables scheduled backups
   schedule: ""
-  ## @param backup.suspend Begin none for now
+  ## @param backup.continuous Continuous backup instead of a schedule, as `{fullEverySeconds: 3600, incrementEverySeconds: 10}`
+  continuous: {}
+  ## @param backup.pod Overrides for backup Pods: `labels`, `annotations`, `resources`
+  pod: {}
+  ## @param backup.suspend Start no new backups
   suspend: false
-  ## @param backup.place Where they lie: `{url: s3://bucket/prefix, credentials: NAME-OF-A-SECRET}` or `{claim: NAME-OF-A-PERSISTENTVOLUMECLAIM}`
+  ## @param backup.place Backup location: `{url: s3://bucket/prefix, credentials: SECRET}` or `{claim: CLAIM}`. Add `encryptionKeySecret` to encrypt
   place: {}
-  ## @param backup.keep.last So many of the newest stay
-  ## @param backup.keep.days Those that are younger than so many days stay too
+  ## @param backup.keep.last Keep this many of the newest backups
+  ## @param backup.keep.days Also keep backups younger than this many days
   keep: {last: 24, days: 14}
-  ## @param backup.historyLimit So many finished ConclaveBackups stay to be looked at
+  ## @param backup.historyLimit Number of finished ConclaveBackup resources to keep
   historyLimit: 10
-## @param restore What a new cluster begins with: `{place: {…}, backup: NAME}`, without a name the newest backup; it cannot be changed later
+## @param restore Initial data: `place`, and optionally `clusterId`, `backup`, `toTime`, `toRevision` or `snapshot`. Immutable
 restore: {}
 
 ## @section Monitoring
 
 metrics:
   podMonitor:
-    ## @param metrics.podMonitor.enabled Have members asked, by the Prometheus operator
+    ## @param metrics.podMonitor.enabled Create a PodMonitor for the Prometheus operator
     enabled: false
-    ## @param metrics.podMonitor.labels By which your Prometheus finds it
+    ## @param metrics.podMonitor.labels Labels by which Prometheus selects the PodMonitor
     labels: {}
   prometheusRule:
-    ## @param metrics.prometheusRule.enabled Alerts about this cluster
+    ## @param metrics.prometheusRule.enabled Create alerts for this cluster
     enabled: false
-    ## @param metrics.prometheusRule.labels By which your Prometheus finds them
+    ## @param metrics.prometheusRule.labels Labels by which Prometheus selects the rules
     labels: {}
-    ## @param metrics.prometheusRule.runbooks The page that says what to do about each alert, under its name
+    ## @param metrics.prometheusRule.runbooks URL of the runbook page that alerts link to
     runbooks: https://github.com/conclave-dev/conclave/blob/main/docs/kubernetes/runbooks.md
 
 ## @section Network
 
 networkPolicy:
-  ## @param networkPolicy.enabled Let in only who is named here. Off: clients in other namespaces would be cut off without a word
+  ## @param networkPolicy.enabled Admit only the listed clients, the operator, and backup and test Pods
   enabled: false
-  ## @param networkPolicy.clients [array, default: Pods of the namespace] Who may use the store, as peers of a policy in Kubernetes
+  ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use the client port
   clients: [{podSelector: {}}]
-  ## @param networkPolicy.operatorNamespace Where the operator runs
+  ## @param networkPolicy.operatorNamespace Namespace in which the operator runs
   operatorNamespace: conclave-system
 
 ## @section Names
 
-## @param fullnameOverride Of the cluster; empty: the name of the release
+## @param fullnameOverride Name of the cluster. Defaults to the release name, or RELEASE-ALIAS for an aliased dependency
 fullnameOverride: ""
-## @param commonLabels On everything
+## @param commonLabels Labels for all objects of this release
 commonLabels: {}
-## @param annotations Of the resource, as `helm.sh/resource-policy`
+## @param annotations Annotations for the ConclaveCluster, such as `helm.sh/resource-policy`
 annotations: {}
-## @param extraObjects More objects that go with this release, as YAML
+## @param extraObjects Extra manifests to install with this release
 extraObjects: []

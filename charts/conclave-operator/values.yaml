@@ -1,113 +1,117 @@
 ## @section Operator
 
-## @param replicas Processes, of which one leads; a second one takes over within seconds
+## @param replicas Number of operator Pods. One is active; the others stand by
 replicas: 1
-## @param namespace Look after the clusters of this namespace only; empty: of all
+## @param namespace Manage clusters in this namespace only. Empty means all namespaces
 namespace: ""
 
 image:
-  ## @param image.repository Where the image comes from; the operator and members are in the same one
+  ## @param image.repository Image repository. The operator and the members use the same image
   repository: ghcr.io/conclave-dev/conclave
-  ## @param image.tag Empty: the version of this chart
+  ## @param image.tag Image tag. Defaults to the chart's appVersion
   tag: ""
-  ## @param image.digest As `sha256:…`; counts instead of the tag
+  ## @param image.digest Image digest (`sha256:…`). Overrides the tag
   digest: ""
   ## @param image.pullPolicy `IfNotPresent`, `Always` or `Never`
   pullPolicy: IfNotPresent
-  ## @param image.pullSecrets Names of secrets, as `[{name: …}]`
+  ## @param image.pullSecrets Image pull Secrets, as `[{name: …}]`
   pullSecrets: []
 
 log:
-  ## @param log.filter What is logged: `info`, `debug`, or by part, as `info,conclave_operator=debug`
+  ## @param log.filter Log filter, such as `info` or `info,conclave_operator=debug`
   filter: info
-  ## @param log.json One JSON object a line
+  ## @param log.json Log one JSON object per line
   json: false
 
-## @section Definitions of our resources
+## @section Custom resource definitions
 
 crds:
-  ## @param crds.enabled Install and upgrade them with this chart
+  ## @param crds.enabled Install and upgrade the CRDs with this chart
   enabled: true
-  ## @param crds.keep Keep them when the chart is uninstalled; without them all clusters are deleted
+  ## @param crds.keep Keep the CRDs on uninstall. Deleting them deletes every cluster
   keep: true
 
-## @section Rights
+## @section Permissions
 
 serviceAccount:
-  ## @param serviceAccount.create Make one for the operator
+  ## @param serviceAccount.create Create a service account for the operator
   create: true
-  ## @param serviceAccount.name Empty: the name of the release
+  ## @param serviceAccount.name Name of the service account. Defaults to the name of the Deployment
   name: ""
-  ## @param serviceAccount.annotations For clouds that give rights by them
+  ## @param serviceAccount.annotations Annotations for the service account
   annotations: {}
 
 rbac:
-  ## @param rbac.create Give the service account what the operator needs
+  ## @param rbac.create Grant the service account the permissions that the operator needs
   create: true
-  ## @param rbac.aggregate Let those who may view or edit a namespace view or edit its clusters
+  ## @param rbac.aggregate Add Conclave's resources to the built-in view, edit and admin roles
   aggregate: true
+  ## @param rbac.nodes Let the operator read nodes. Set to false to install without cluster-wide permissions
+  nodes: true
 
 ## @section Monitoring
 
 metrics:
   serviceMonitor:
-    ## @param metrics.serviceMonitor.enabled For the Prometheus operator
+    ## @param metrics.serviceMonitor.enabled Create a ServiceMonitor for the Prometheus operator
     enabled: false
-    ## @param metrics.serviceMonitor.labels By which your Prometheus finds it
+    ## @param metrics.serviceMonitor.labels Labels by which Prometheus selects the ServiceMonitor
     labels: {}
   prometheusRule:
-    ## @param metrics.prometheusRule.enabled Alerts about the operator, and about clusters for which it can do no more
+    ## @param metrics.prometheusRule.enabled Create alerts for the operator and for clusters that need manual action
     enabled: false
-    ## @param metrics.prometheusRule.labels By which your Prometheus finds them
+    ## @param metrics.prometheusRule.labels Labels by which Prometheus selects the rules
     labels: {}
-    ## @param metrics.prometheusRule.runbooks The page that says what to do about each alert, under its name
+    ## @param metrics.prometheusRule.runbooks URL of the runbook page that alerts link to
     runbooks: https://github.com/conclave-dev/conclave/blob/main/docs/kubernetes/runbooks.md
   dashboards:
-    ## @param metrics.dashboards.enabled Dashboards for Grafana, of all clusters and of the operator
+    ## @param metrics.dashboards.enabled Create Grafana dashboards for the clusters and the operator
     enabled: false
-    ## @param metrics.dashboards.labels [object] By which Grafana's sidecar finds them
+    ## @param metrics.dashboards.labels [object] Labels by which Grafana's sidecar selects the dashboards
     labels: {grafana_dashboard: "1"}
-    ## @param metrics.dashboards.annotations For a folder, as `grafana_folder`
+    ## @param metrics.dashboards.annotations Annotations for the dashboards, such as `grafana_folder`
     annotations: {}
 
 ## @section Network
 
 networkPolicy:
-  ## @param networkPolicy.enabled Let it speak with the API server, names and members only. Off: the API server may have other ports than these
+  ## @param networkPolicy.enabled Limit outgoing connections to the API server, DNS and members
   enabled: false
-  ## @param networkPolicy.apiServerPorts [array, default: 443 and 6443] Ports of the API server, before and behind its service
+  ## @param networkPolicy.apiServerPorts [array, default: 443 and 6443] Service and target ports of the API server
   apiServerPorts: [443, 6443]
 
 ## @section Pods
 
-## @param resources [object] What a Pod asks for and may have
+## @param resources [object] CPU and memory of the operator
 resources:
   requests: {cpu: 10m, memory: 32Mi}
   limits: {memory: 256Mi}
-## @param extraEnv More variables, as `HTTPS_PROXY`: `[{name: …, value: …}]`
+## @param extraEnv Extra environment variables, as `[{name: …, value: …}]`
 extraEnv: []
-## @param podLabels More labels of the Pod
+## @param podLabels Extra Pod labels
 podLabels: {}
-## @param podAnnotations Annotations of the Pod
+## @param podAnnotations Pod annotations
 podAnnotations: {}
-## @param nodeSelector Nodes that it may run on
+## @param podSecurityContext Pod security context. If empty, the operator runs as user 65532, except on OpenShift
+podSecurityContext: {}
+## @param nodeSelector Node selector
 nodeSelector: {}
-## @param tolerations Taints that it runs beside
+## @param tolerations Tolerations
 tolerations: []
-## @param affinity Where it runs rather than elsewhere
+## @param affinity Affinity rules
 affinity: {}
-## @param topologySpreadConstraints How several of them are spread
+## @param topologySpreadConstraints Topology spread constraints
 topologySpreadConstraints: []
-## @param priorityClassName Who goes first when a node is full
+## @param priorityClassName Priority class
 priorityClassName: ""
 
 ## @section Names
 
-## @param nameOverride Instead of the name of the chart
+## @param nameOverride Replaces the chart name in names and labels
 nameOverride: ""
-## @param fullnameOverride Instead of the name of the release
+## @param fullnameOverride Replaces the generated object name
 fullnameOverride: ""
-## @param commonLabels On everything
+## @param commonLabels Labels for all objects of this release
 commonLabels: {}
-## @param extraObjects More objects that go with this release, as YAML
+## @param extraObjects Extra manifests to install with this release
 extraObjects: []

@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: &orders {severity: warning, namespace: trial, cluster: orders}
             exp_annotations:
-              summary: trial/orders lacks a member
+              summary: trial/orders is missing a member
               description: 'Missing members: 1 of 5. The operator has not replaced them.'
               runbook_url: https://wiki.example.com/conclave#conclavemembermissing
       - {eval_time: 30m, alertname: ConclaveQuorumAtRisk}
@@ -47,7 +47,7 @@ tests:
         exp_alerts:
           - exp_labels: &urgent {severity: critical, namespace: trial, cluster: orders}
             exp_annotations:
-              summary: trial/orders stands still if one more member fails
+              summary: trial/orders loses its quorum if one more member fails
               description: 'Missing members: 2 of 5.'
               runbook_url: https://wiki.example.com/conclave#conclavequorumatrisk
       - {eval_time: 60m, alertname: ConclaveNoLeader}
@@ -56,8 +56,8 @@ tests:
         exp_alerts:
           - exp_labels: *urgent
             exp_annotations: &no_leader
-              summary: trial/orders takes no writes
-              description: No member hears a leader, or none can be asked.
+              summary: trial/orders has no leader and accepts no writes
+              description: No member reports a leader, or no member can be scraped.
               runbook_url: https://wiki.example.com/conclave#conclavenoleader
   - name: nobody can be asked
     interval: 1m
@@ -93,8 +93,8 @@ tests:
         exp_alerts:
           - exp_labels: *orders
             exp_annotations:
-              summary: trial/orders changes its leader again and again
-              description: 15 times within 15 minutes. Writes wait each time.
+              summary: trial/orders changes its leader frequently
+              description: 15 leader changes in 15 minutes. Each one delays writes.
               runbook_url: https://wiki.example.com/conclave#conclaveleaderchanges
       - eval_time: 1h
         alertname: ConclaveSlowDisk
@@ -102,15 +102,15 @@ tests:
           - exp_labels: &member {severity: warning, namespace: trial, cluster: orders, pod: orders-0}
             exp_annotations:
               summary: The disk of trial/orders-0 is slow
-              description: One sync in a hundred takes 1.019s and more.
+              description: The slowest 1% of log syncs take 1.019s or more.
               runbook_url: https://wiki.example.com/conclave#conclaveslowdisk
       - eval_time: 1h
         alertname: ConclaveProposalsFail
         exp_alerts:
           - exp_labels: *orders
             exp_annotations:
-              summary: trial/orders does not get writes done in time
-              description: 1.0 a second end with an error.
+              summary: trial/orders has failing writes
+              description: 1.0 proposals fail per second.
               runbook_url: https://wiki.example.com/conclave#conclaveproposalsfail
       - eval_time: 1h
         alertname: ConclaveQuotaNearlyUsed
@@ -118,7 +118,7 @@ tests:
           - exp_labels: *member
             exp_annotations:
               summary: The quota of trial/orders-0 is nearly used up
-              description: 90% of what its store may hold is used. Beyond that, writes are refused.
+              description: 90% of the quota is used. At the quota, writes are rejected.
               runbook_url: https://wiki.example.com/conclave#conclavequotanearlyused
       - eval_time: 1h
         alertname: ConclaveDiskNearlyFull
@@ -126,14 +126,14 @@ tests:
           - exp_labels: *member
             exp_annotations:
               summary: The disk of trial/orders-0 is nearly full
-              description: 10% of it is free. Below an eighth, writes may be refused.
+              description: 10% of the disk is free. Below 12.5%, writes may be rejected.
               runbook_url: https://wiki.example.com/conclave#conclavedisknearlyfull
       - eval_time: 1h
         alertname: ConclaveWritesRefused
         exp_alerts:
           - exp_labels: *urgent
             exp_annotations:
-              summary: trial/orders refuses writes, for want of space
+              summary: trial/orders is out of space and rejects writes
               description: A member has used up its quota or its disk, and raised the alarm NOSPACE.
               runbook_url: https://wiki.example.com/conclave#conclavewritesrefused
       - eval_time: 1h
@@ -141,8 +141,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: trial, cluster: orders, server_id: b2}
             exp_annotations:
-              summary: A member of trial/orders has other data than the others
-              description: It is b2. What clients read of it may be wrong.
+              summary: A member of trial/orders has inconsistent data
+              description: The member ID is b2. Reads from it may return wrong results.
               runbook_url: https://wiki.example.com/conclave#conclavemembercorrupt
       - eval_time: 1h
         alertname: ConclaveMemberDamaged
@@ -150,13 +150,13 @@ tests:
           - exp_labels: {severity: warning, namespace: trial, cluster: orders, pod: orders-0}
             exp_annotations:
               summary: A file of trial/orders-0 is damaged
-              description: It has not healed by itself.
+              description: The member has not repaired it.
               runbook_url: https://wiki.example.com/conclave#conclavememberdamaged
       - eval_time: 1h
         alertname: ConclaveCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, namespace: trial, cluster: orders, pod: orders-0, door: client}
             exp_annotations:
-              summary: A certificate of trial/orders-0 ends
-              description: That for client ends in 2d 0h 0m 0s, and was not renewed.
+              summary: A certificate of trial/orders-0 expires soon
+              description: The certificate for client expires in 2d 0h 0m 0s, and was not renewed.
               runbook_url: https://wiki.example.com/conclave#conclavecertificateends

@@ -1,5 +1,5 @@
-# What a person should hear of. `templates/monitoring.yaml` fills in the names of this release, and where each has its runbook: under its
-# name in docs/kubernetes/runbooks.md. `ci/alerts-test.yaml` shows when they speak.
+# `templates/monitoring.yaml` fills in the names of the release and links each alert to docs/kubernetes/runbooks.md.
+# `ci/alerts-test.yaml` tests when they fire.
 rules:
   - alert: ConclaveNoLeader
     expr: |
@@ -8,9 +8,9 @@ rules:
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: $namespace/$cluster takes no writes
-      description: No member hears a leader, or none can be asked.
-  # A cluster with members to spare is another matter than one that the next failure stops.
+      summary: $namespace/$cluster has no leader and accepts no writes
+      description: No member reports a leader, or no member can be scraped.
+  # Critical only if the next failure loses the quorum.
   - alert: ConclaveQuorumAtRisk
     expr: |
       $replicas - count by (namespace, cluster) (etcd_server_has_leader{namespace="$namespace", cluster="$cluster"} == 1)
@@ -18,7 +18,7 @@ rules:
     for: 10m
     labels: {severity: critical}
     annotations:
-      summary: $namespace/$cluster stands still if one more member fails
+      summary: $namespace/$cluster loses its quorum if one more member fails
       description: 'Missing members: {{ $value }} of $replicas.'
   - alert: ConclaveMemberMissing
     expr: |
@@ -27,7 +27,7 @@ rules:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: $namespace/$cluster lacks a member
+      summary: $namespace/$cluster is missing a member
       description: 'Missing members: {{ $value }} of $replicas. The operator has not replaced them.'
   - alert: ConclaveLeaderChanges
     expr: |
@@ -36,8 +36,8 @@ rules:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: $namespace/$cluster changes its leader again and again
-      description: '{{ $value | printf "%.0f" }} times within 15 minutes. Writes wait each time.'
+      summary: $namespace/$cluster changes its leader frequently
+      description: '{{ $value | printf "%.0f" }} leader changes in 15 minutes. Each one delays writes.'
   - alert: ConclaveSlowDisk
     expr: |
       histogram_quantile(0.99, sum by (namespace, cluster, pod, le)
@@ -46,7 +46,7 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: The disk of $namespace/{{ $labels.pod }} is slow
-      description: One sync in a hundred takes {{ $value | humanizeDuration }} and more.
+      description: The slowest 1% of log syncs take {{ $value | humanizeDuration }} or more.
   - alert: ConclaveProposalsFail
     expr: |
       sum by (namespace, cluster)
@@ -54,8 +54,8 @@ rules:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: $namespace/$cluster does not get writes done in time
-      description: '{{ $value | printf "%.1f" }} a second end with an error.'
+      summary: $namespace/$cluster has failing writes
+      description: '{{ $value | printf "%.1f" }} proposals fail per second.'
   - alert: ConclaveQuotaNearlyUsed
     expr: |
       etcd_mvcc_db_total_size_in_bytes{namespace="$namespace", cluster="$cluster"}
@@ -64,7 +64,7 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: The quota of $namespace/{{ $labels.pod }} is nearly used up
-      description: '{{ $value | humanizePercentage }} of what its store may hold is used. Beyond that, writes are refused.'
+      description: '{{ $value | humanizePercentage }} of the quota is used. At the quota, writes are rejected.'
   - alert: ConclaveDiskNearlyFull
     expr: |
       conclave_disk_free_bytes{namespace="$namespace", cluster="$cluster"} / conclave_disk_total_bytes < 0.2
@@ -72,7 +72,7 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: The disk of $namespace/{{ $labels.pod }} is nearly full
-      description: '{{ $value | humanizePercentage }} of it is free. Below an eighth, writes may be refused.'
+      description: '{{ $value | humanizePercentage }} of the disk is free. Below 12.5%, writes may be rejected.'
   - alert: ConclaveWritesRefused
     expr: |
       max by (namespace, cluster)
@@ -80,7 +80,7 @@ rules:
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: $namespace/$cluster refuses writes, for want of space
+      summary: $namespace/$cluster is out of space and rejects writes
       description: A member has used up its quota or its disk, and raised the alarm NOSPACE.
   - alert: ConclaveMemberCorrupt
     expr: |
@@ -89,8 +89,8 @@ rules:
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: A member of $namespace/$cluster has other data than the others
-      description: It is {{ $labels.server_id }}. What clients read of it may be wrong.
+      summary: A member of $namespace/$cluster has inconsistent data
+      description: The member ID is {{ $labels.server_id }}. Reads from it may return wrong results.
   - alert: ConclaveMemberDamaged
     expr: |
       max by (namespace, cluster, pod) (conclave_data_damaged{namespace="$namespace", cluster="$cluster"}) == 1
@@ -98,7 +98,7 @@ rules:
     labels: {severity: warning}
     annotations:
       summary: A file of $namespace/{{ $labels.pod }} is damaged
-      description: It has not healed by itself.
+      description: The member has not repaired it.
   - alert: ConclaveCertificateEnds
     expr: |
       min by (namespace, cluster, pod, door)
@@ -106,5 +106,5 @@ rules:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: A certificate of $namespace/{{ $labels.pod }} ends
-      description: That for {{ $labels.door }} ends in {{ $value | humanizeDuration }}, and was not renewed.
+      summary: A certificate of $namespace/{{ $labels.pod }} expires soon
+      description: The certificate for {{ $labels.door }} expires in {{ $value | humanizeDuration }}, and was not renewed.

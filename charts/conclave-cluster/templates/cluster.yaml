@@ -1,11 +1,11 @@
 {{- if eq (mod .Values.replicas 2) 0 }}
-{{- fail (printf "replicas is %v and must be odd: another member makes the cluster slower and no safer" .Values.replicas) }}
+{{- fail (printf "replicas is %v and must be odd: an even number tolerates no more failures" .Values.replicas) }}
 {{- end }}
 apiVersion: conclave.dev/v1alpha1
 kind: ConclaveCluster
 metadata:
-  name: {{ include "conclave-cluster.name" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "conclave-cluster.name" . | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-cluster.labels" . | nindent 4 }}
   {{- with .Values.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -24,12 +24,17 @@ spec:
     restore: {{- toYaml . | nindent 6 }}
   {{- end }}
   storage:
-    size: {{ .Values.storage.size }}
+    size: {{ .Values.storage.size | quote }}
     {{- with .Values.storage.storageClassName }}
-    storageClassName: {{ . }}
+    storageClassName: {{ . | quote }}
     {{- end }}
     whenDeleted: {{ .Values.storage.whenDeleted }}
     whenScaled: {{ .Values.storage.whenScaled }}
+    {{- range $part := list "labels" "annotations" }}
+    {{- with index $.Values.storage $part }}
+    {{ $part }}: {{- toYaml . | nindent 6 }}
+    {{- end }}
+    {{- end }}
   tls:
     mode: {{ .Values.tls.mode }}
     {{- with .Values.tls.hosts }}
@@ -41,7 +46,7 @@ spec:
   {{- if ne .Values.auth "Unmanaged" }}
   auth: {{ .Values.auth }}
   {{- end }}
-  {{- range $part := list "image" "server" "pod" "service" "update" "repair" }}
+  {{- range $part := list "image" "server" "pod" "service" "update" "repair" "rootPasswordSecret" }}
   {{- with index $.Values $part }}
   {{ $part }}: {{- toYaml . | nindent 4 }}
   {{- end }}

@@ -2,21 +2,21 @@
 {{- $labels := include "conclave-cluster.labels" . }}
 {{- $metrics := .Values.metrics }}
 {{- if and $metrics.prometheusRule.enabled (not $metrics.podMonitor.enabled) }}
-{{- fail "metrics.prometheusRule needs metrics.podMonitor: alerts know the cluster by the label that this gives its members" }}
+{{- fail "metrics.prometheusRule needs metrics.podMonitor: the alerts select members by the label that it adds" }}
 {{- end }}
 {{- if .Capabilities.APIVersions.Has "monitoring.coreos.com/v1" }}
 {{- if $metrics.podMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (fromYaml $labels) $metrics.podMonitor.labels | toYaml | nindent 4 }}
 spec:
-  selector: {matchLabels: {conclave.dev/cluster: {{ $name }}}}
-  podMetricsEndpoints: [{port: metrics, relabelings: [{targetLabel: cluster, replacement: {{ $name }}}]}]
+  selector: {matchLabels: {conclave.dev/cluster: {{ $name | quote }}}}
+  podMetricsEndpoints: [{port: metrics, relabelings: [{targetLabel: cluster, replacement: {{ $name | quote }}}]}]
 {{- end }}
-{{- /* Of a cluster that is to stand still, nobody wants to hear that it does. */}}
+{{- /* A hibernated cluster raises no alerts. */}}
 {{- if and $metrics.prometheusRule.enabled (not .Values.hibernate) }}
 {{- $text := .Files.Get "files/alerts.yaml" | replace "$namespace" .Release.Namespace | replace "$cluster" $name }}
 {{- $rules := (replace "$replicas" (toString .Values.replicas) $text | fromYaml).rules }}
@@ -27,8 +27,8 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (fromYaml $labels) $metrics.prometheusRule.labels | toYaml | nindent 4 }}
 spec:
   groups:

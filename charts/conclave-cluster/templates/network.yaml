@@ -1,25 +1,30 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $name := include "conclave-cluster.name" . }}
-# Who may speak with members. They themselves speak with each other only, which takes no rule.
+# Restricts connections to the members.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-cluster.labels" . | nindent 4 }}
 spec:
-  podSelector: {matchLabels: {conclave.dev/cluster: {{ $name }}}}
+  podSelector: {matchLabels: {conclave.dev/cluster: {{ $name | quote }}}}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: peer}]
-      from: [{podSelector: {matchLabels: {conclave.dev/cluster: {{ $name }}}}}]
+      from: [{podSelector: {matchLabels: {conclave.dev/cluster: {{ $name | quote }}}}}]
     - ports: [{port: client}]
       from:
         # `conclavectl` in a member's Pod, and the Pod of `helm test`.
         - podSelector: {matchLabels: {app.kubernetes.io/name: conclave}}
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace }}}}
+        # Backup Pods.
+        - podSelector: {matchLabels: {conclave.dev/client-of: {{ $name | quote }}}}
+        # The operator under any name, and older releases of it, which lack that label.
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace | quote }}}}
+          podSelector: {matchLabels: {conclave.dev/operator: "true"}}
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace | quote }}}}
           podSelector: {matchLabels: {app.kubernetes.io/name: conclave-operator}}
         {{- with .Values.networkPolicy.clients }}{{ toYaml . | nindent 8 }}{{ end }}
-    # Kubelets and Prometheus. No data is told there.
+    # Kubelets and Prometheus. This port serves no keys or values.
     - ports: [{port: metrics}]
 {{- end }}

@@ -3,28 +3,51 @@
 {{- if .Values.image.digest }}
 {{- $image = printf "%s@%s" (default "ghcr.io/conclave-dev/conclave" .Values.image.repository) .Values.image.digest }}
 {{- end }}
-# `helm test`: a real write, and a read of it, through the service that clients use.
+{{- $pod := .Values.pod }}
+{{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if hasKey $pod "securityContext" }}
+{{- $context = mergeOverwrite $context $pod.securityContext }}
+{{- else if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532) }}
+{{- end }}
+{{- /* A label that keeps members apart would keep this Pod off every node that has a member. */}}
+{{- $labels := omit (default dict $pod.labels) "conclave.dev/cluster" }}
+{{- range dig "affinity" "podAntiAffinity" "requiredDuringSchedulingIgnoredDuringExecution" list $pod }}
+{{- range keys (dig "labelSelector" "matchLabels" dict .) }}{{ $_ := unset $labels . }}{{ end }}
+{{- range dig "labelSelector" "matchExpressions" list . }}{{ $_ := unset $labels .key }}{{ end }}
+{{- end }}
+# `helm test` writes a key and reads it through the client Service.
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ $name }}-test
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "conclave-cluster.labels" . | nindent 4 }}
+  name: "{{ $name }}-test"
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- merge (include "conclave-cluster.labels" . | fromYaml) $labels | toYaml | nindent 4 }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    {{- with $pod.annotations }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   restartPolicy: Never
   automountServiceAccountToken: false
-  securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+  securityContext: {{- toYaml $context | nindent 4 }}
+  {{- with pick $pod "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}{{ toYaml . | nindent 2 }}{{ end }}
+  {{- with dig "affinity" "nodeAffinity" dict $pod }}
+  affinity: {nodeAffinity: {{ toJson . }}}
+  {{- end }}
+  {{- with .Values.image.pullSecrets }}
+  imagePullSecrets: {{- toYaml . | nindent 4 }}
+  {{- end }}
   {{- $container := dict "image" $image "command" (list "conclavectl") "securityContext" (dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL"))) }}
+  {{- $_ := set $container "imagePullPolicy" (default "IfNotPresent" .Values.image.pullPolicy) }}
+  {{- $_ := set $container "resources" (dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" (dig "resources" "limits" dict $pod)) }}
   {{- $flags := list (printf "--endpoints=%s:2379" (include "conclave-cluster.url" .)) }}
   {{- if ne .Values.tls.mode "Disabled" }}
   {{- $flags = concat $flags (list "--cacert=/tls/ca.crt" "--cert=/tls/tls.crt" "--key=/tls/tls.key") }}
   {{- $_ := set $container "volumeMounts" (list (dict "name" "tls" "mountPath" "/tls" "readOnly" true)) }}
-  {{- /* Where rights are checked, members may write everything, and most clients not. */}}
+  {{- /* With authentication enabled, only the members' certificate may write any key. */}}
   {{- $members := and (eq .Values.auth "Enabled") (eq .Values.tls.mode "Auto") }}
-  volumes: [{name: tls, secret: {secretName: {{ ternary (printf "%s-members" $name) (include "conclave-cluster.secret" .) $members }}}}]
+  volumes: [{name: tls, secret: {secretName: {{ ternary (printf "%s-members" $name) (include "conclave-cluster.secret" .) $members | quote }}}}]
   {{- end }}
   initContainers:
     - {{- merge (dict "name" "put" "args" (concat $flags (list "put" "conclave.dev/test" "written"))) $container | toYaml | nindent 6 }}

@@ -33,24 +33,24 @@ tests:
         exp_alerts:
           - exp_labels: &operator {severity: warning, namespace: trial, job: trial-conclave-operator}
             exp_annotations: &missing
-              summary: No Conclave operator acts
-              description: Clusters go on, but nobody repairs, scales or upgrades them.
+              summary: No Conclave operator is active
+              description: Clusters keep serving, but are not repaired, scaled or upgraded.
               runbook_url: https://wiki.example.com/conclave#conclaveoperatormissing
       - eval_time: 1h
         alertname: ConclaveOperatorFails
         exp_alerts:
           - exp_labels: *operator
             exp_annotations:
-              summary: The Conclave operator cannot do what it should
-              description: 15 times within 15 minutes it could not look after a cluster, or was refused a step.
+              summary: The Conclave operator keeps failing
+              description: 15 reconciliation failures in 15 minutes.
               runbook_url: https://wiki.example.com/conclave#conclaveoperatorfails
       - eval_time: 1h
         alertname: ConclaveClusterNeedsAPerson
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, cluster: orders, job: trial-conclave-operator, condition: StorageReady}
             exp_annotations:
-              summary: The operator can do no more for shop/orders
-              description: Its condition StorageReady does not hold, and has a message that says why.
+              summary: Manual action is needed for shop/orders
+              description: Its condition StorageReady is false. See its message for the cause.
               runbook_url: https://wiki.example.com/conclave#conclaveclusterneedsaperson
       - {eval_time: 25h, alertname: ConclaveBackupTooOld}
       - eval_time: 27h
@@ -58,8 +58,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: "backups:9100"}
             exp_annotations:
-              summary: There is no backup of today
-              description: The newest one of backups:9100 is 1d 3h 0m 0s old.
+              summary: No backup has succeeded for 26 hours
+              description: The newest backup of backups:9100 is 1d 3h 0m 0s old.
               runbook_url: https://wiki.example.com/conclave#conclavebackuptooold
   - name: nobody can be asked
     interval: 1m

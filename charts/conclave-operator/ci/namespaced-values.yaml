@@ -1,4 +1,4 @@
-# For one namespace, by somebody who may not change definitions.
+# An install without cluster-wide permissions.
 namespace: shop
 crds: {enabled: false}
-rbac: {aggregate: false}
+rbac: {aggregate: false, nodes: false}

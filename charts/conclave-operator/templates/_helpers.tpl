@@ -5,16 +5,16 @@
 {{- define "conclave-operator.fullname" -}}
 {{- $name := include "conclave-operator.name" . }}
 {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride | trunc 63 | trimSuffix "-" }}
-{{- else if hasPrefix .Release.Name $name }}{{ $name }}
+{{- else if hasPrefix (printf "%s-" .Release.Name) $name }}{{ $name }}
 {{- else if contains $name .Release.Name }}{{ .Release.Name | trunc 63 | trimSuffix "-" }}
 {{- else }}{{ printf "%s-%s" .Release.Name $name | trunc 63 | trimSuffix "-" }}
 {{- end }}
 {{- end }}
 
-{{- /* Never changed: a Deployment's selector cannot be. */}}
+{{- /* A Deployment's selector is immutable, so these labels must not change. */}}
 {{- define "conclave-operator.selector" -}}
-app.kubernetes.io/name: {{ include "conclave-operator.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ include "conclave-operator.name" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "conclave-operator.labels" -}}

@@ -1,8 +1,8 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ include "conclave-operator.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "conclave-operator.fullname" . | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-operator.labels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.replicas }}
@@ -11,25 +11,28 @@ spec:
   template:
     metadata:
       labels:
+        conclave.dev/operator: "true"
         {{- include "conclave-operator.labels" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      serviceAccountName: {{ include "conclave-operator.account" . }}
+      serviceAccountName: {{ include "conclave-operator.account" . | quote }}
       automountServiceAccountToken: true
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+      {{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+      {{- if .Values.podSecurityContext }}
+      {{- $context = mergeOverwrite $context .Values.podSecurityContext }}
+      {{- else if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+      {{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532) }}
+      {{- end }}
+      securityContext: {{- toYaml $context | nindent 8 }}
       containers:
         - name: operator
-          image: {{ include "conclave-operator.image" . }}
+          image: {{ include "conclave-operator.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [conclave-operator]
           args: [run]
@@ -41,7 +44,7 @@ spec:
             - {name: CONCLAVE_LOG_JSON, value: "true"}
             {{- end }}
             {{- with .Values.namespace }}
-            - {name: CONCLAVE_NAMESPACE, value: {{ . }}}
+            - {name: CONCLAVE_NAMESPACE, value: {{ . | quote }}}
             {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports: [{name: metrics, containerPort: 8080}]
@@ -65,5 +68,5 @@ spec:
       topologySpreadConstraints: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ . | quote }}
       {{- end }}

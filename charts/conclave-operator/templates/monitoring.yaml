@@ -2,20 +2,20 @@
 {{- $labels := include "conclave-operator.labels" . }}
 {{- $metrics := .Values.metrics }}
 {{- if and $metrics.prometheusRule.enabled (not $metrics.serviceMonitor.enabled) }}
-{{- fail "metrics.prometheusRule needs metrics.serviceMonitor: an operator that nobody asks counts as one that is missing" }}
+{{- fail "metrics.prometheusRule needs metrics.serviceMonitor: an operator that is not scraped would be reported as missing" }}
 {{- end }}
 {{- if .Capabilities.APIVersions.Has "monitoring.coreos.com/v1" }}
 {{- if $metrics.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (fromYaml $labels) $metrics.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "conclave-operator.selector" . | nindent 6 }}
-  # What is said of a cluster has the namespace of the cluster, not that of the operator.
+  # Per-cluster series keep the cluster's namespace label.
   endpoints: [{port: metrics, honorLabels: true}]
 {{- end }}
 {{- if $metrics.prometheusRule.enabled }}
@@ -28,12 +28,12 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (fromYaml $labels) $metrics.prometheusRule.labels | toYaml | nindent 4 }}
 spec:
   groups:
-    - name: {{ $name }}
+    - name: {{ $name | quote }}
       rules: {{- toYaml $rules | nindent 8 }}
 {{- end }}
 {{- end }}
@@ -43,8 +43,8 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}-dashboards
-  namespace: {{ .Release.Namespace }}
+  name: "{{ $name }}-dashboards"
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (fromYaml $labels) $metrics.dashboards.labels | toYaml | nindent 4 }}
   {{- with $metrics.dashboards.annotations }}
   annotations: {{- toYaml . | nindent 4 }}

@@ -2,8 +2,8 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "conclave-operator.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "conclave-operator.fullname" . | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-operator.labels" . | nindent 4 }}
 spec:
   podSelector:
@@ -11,7 +11,7 @@ spec:
   policyTypes: [Ingress, Egress]
   ingress: [{ports: [{port: metrics}]}]
   egress:
-    # The API server is no Pod, and its address is not known before.
+    # The API server's address is not known in advance.
     - ports: {{- range .Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}}
       {{- end }}

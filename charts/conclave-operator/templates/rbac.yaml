@@ -4,8 +4,8 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "conclave-operator.account" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "conclave-operator.account" . | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- $labels | nindent 4 }}
   {{- with .Values.serviceAccount.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -13,14 +13,16 @@ metadata:
 {{- end }}
 {{- if .Values.rbac.create }}
 {{- $one := .Values.namespace }}
+{{- /* Releases that manage one namespace each may share a name, so their cluster-scoped objects also carry the namespace. */}}
+{{- $unique := ternary (printf "%s:%s" .Release.Namespace $name) $name (ne $one "") }}
 ---
-# What clusters are made of, where the operator looks after them.
+# The objects that make up a cluster.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ ternary "Role" "ClusterRole" (ne $one "") }}
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- with $one }}
-  namespace: {{ . }}
+  namespace: {{ . | quote }}
   {{- end }}
   labels: {{- $labels | nindent 4 }}
 rules:
@@ -36,7 +38,7 @@ rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [pods/resize], verbs: [patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, watch, create, patch, delete]}
-  # Only those with the label of a cluster are read; there is no narrower right.
+  # The operator reads the data of Secrets with a cluster's label only, but RBAC cannot express that.
   - {apiGroups: [""], resources: [secrets], verbs: [list, watch, create, update]}
   - {apiGroups: [""], resources: [services], verbs: [list, watch, create, patch]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete]}
@@ -45,54 +47,56 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ ternary "RoleBinding" "ClusterRoleBinding" (ne $one "") }}
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- with $one }}
-  namespace: {{ . }}
+  namespace: {{ . | quote }}
   {{- end }}
   labels: {{- $labels | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ ternary "Role" "ClusterRole" (ne $one "") }}, name: {{ $name }}}
-subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . }}, namespace: {{ .Release.Namespace }}}]
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ ternary "Role" "ClusterRole" (ne $one "") }}, name: {{ $name | quote }}}
+subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . | quote }}, namespace: {{ .Release.Namespace | quote }}}]
+{{- if dig "nodes" true .Values.rbac }}
 ---
-# Which nodes there are, and in which zones. Nodes belong to no namespace.
+# Reading nodes shows their zones and whether they still exist.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}-nodes
+  name: "{{ $unique }}-nodes"
   labels: {{- $labels | nindent 4 }}
 rules: [{apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ $name }}-nodes
+  name: "{{ $unique }}-nodes"
   labels: {{- $labels | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}-nodes}
-subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . }}, namespace: {{ .Release.Namespace }}}]
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "{{ $unique }}-nodes"}
+subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . | quote }}, namespace: {{ .Release.Namespace | quote }}}]
+{{- end }}
 ---
-# Which of several operators acts.
+# Leader election.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}-lease
-  namespace: {{ .Release.Namespace }}
+  name: "{{ $name }}-lease"
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- $labels | nindent 4 }}
 rules: [{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}-lease
-  namespace: {{ .Release.Namespace }}
+  name: "{{ $name }}-lease"
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- $labels | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-lease}
-subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . }}, namespace: {{ .Release.Namespace }}}]
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "{{ $name }}-lease"}
+subjects: [{kind: ServiceAccount, name: {{ include "conclave-operator.account" . | quote }}, namespace: {{ .Release.Namespace | quote }}}]
 {{- if .Values.rbac.aggregate }}
 {{- range $who, $verbs := dict "view" (list "get" "list" "watch") "edit" (list "get" "list" "watch" "create" "update" "patch" "delete") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}-{{ $who }}
+  name: "{{ $unique }}-{{ $who }}"
   labels:
     {{- $labels | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-{{ $who }}: "true"

@@ -1,8 +1,8 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "conclave-operator.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "conclave-operator.fullname" . | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-operator.labels" . | nindent 4 }}
 spec:
   selector: {{- include "conclave-operator.selector" . | nindent 4 }}
