@@ -27,6 +27,7 @@ mod upload;
 mod catalog;
 mod chain;
 mod inventory;
+mod origin;
 mod reading;
 mod retention;
 mod selection;

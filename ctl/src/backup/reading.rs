@@ -14,7 +14,7 @@ use super::{
 use crate::failure::{Failure, code};
 
 /// Read in one request; one more is under way while this one is judged.
-const PIECE: u64 = 8 << 20;
+pub(super) const PIECE: u64 = 8 << 20;
 
 /// Reads all of a backup, hands out its bytes, and tells whether they are what the manifest says. What was handed out
 /// counts only once this ends well.

@@ -42,8 +42,13 @@ impl Selection<'_> {
 impl Inventory {
     /// Selects the backup that reaches `until` in the most recently written history that contains that point.
     pub(crate) fn select(&self, until: Until) -> Result<Selection<'_>, Failure> {
-        let mut candidates =
-            self.histories.iter().rev().filter_map(|history| Some((history, self.base_for(history, until)?)));
+        self.select_in(None, until)
+    }
+
+    /// Like [`Self::select`], but only among the histories of `cluster`, if it is given.
+    pub(crate) fn select_in(&self, cluster: Option<&str>, until: Until) -> Result<Selection<'_>, Failure> {
+        let histories = self.histories.iter().filter(|history| cluster.is_none_or(|id| history.newest().cluster == id));
+        let mut candidates = histories.rev().filter_map(|history| Some((history, self.base_for(history, until)?)));
         let Some((history, base)) = candidates.next() else { return Err(self.unreachable(until)) };
         let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
         let mut warnings = Vec::new();

@@ -135,6 +135,12 @@ increments need, damaged backups, and objects that conclavectl did not write.")]
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Moment {
+    /// Restore only a backup of this cluster; --once needs this or NAME if the location holds several clusters
+    #[arg(long, value_name = "ID", value_parser = cluster_id)]
+    pub(crate) cluster_id: Option<String>,
+    /// Restore this file in the location, written by `etcdctl snapshot save`, instead of a backup
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["args", "cluster_id", "to_revision", "to_time"])]
+    pub(crate) snapshot: Option<String>,
     /// Restore exactly the writes up to this revision
     #[arg(long, value_name = "NUMBER", value_parser = value::int64, conflicts_with = "to_time")]
     pub(crate) to_revision: Option<i64>,

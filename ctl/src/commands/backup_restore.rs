@@ -86,6 +86,13 @@ pub(super) async fn run(
         Err(error) => return Err(restore::failure(&error.into())),
         Ok(()) => {}
     }
+    if let Some(snapshot) = &moment.snapshot {
+        let archive = PathBuf::from(format!("{}.restoring", work.data_dir.components().as_path().display()));
+        let fetched = Fetched { archive, increments: None };
+        place.download_snapshot(snapshot, &fetched.archive).await?;
+        return restore::make(globals, &Restore { file: fetched.archive.clone(), ..work }, None);
+    }
+    let cluster = moment.cluster_id.as_deref();
     let until = moment.to_revision.map(|revision| Until::Revision(Revision(revision)));
     let until = until.or(moment.to_time.map(|time| Until::Time(time.timestamp_millis())));
     let backup = match (name, until) {
@@ -93,11 +100,18 @@ pub(super) async fn run(
         (Some(name), Some(until)) => named_base(place, name, until).await?,
         (None, _) => {
             let inventory = Inventory::read(place).await?;
-            let selection = inventory.select(until.unwrap_or(Until::End))?;
+            inventory.check_origin(cluster, once)?;
+            let selection = inventory.select_in(cluster, until.unwrap_or(Until::End))?;
             selection.confirm(moment.allow_incomplete)?;
             selection.base.backup.clone()
         }
     };
+    if let Some(id) = cluster.filter(|id| backup.cluster != *id) {
+        return Err(Failure::new(
+            code::ERROR,
+            format!("{} is a backup of cluster {}, not {id}", backup.name, backup.cluster),
+        ));
+    }
     let fetched =
         Fetched::beside(&work.data_dir, place, &backup, until.or(name.is_none().then_some(Until::End))).await?;
     restore::make(

@@ -18,6 +18,7 @@ mod replacing;
 mod replication;
 mod request_limits;
 mod restarts;
+mod restore_origin;
 mod sessions;
 mod skip_entry;
 mod tls_members;

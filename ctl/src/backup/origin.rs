@@ -1,0 +1,46 @@
+//! Chooses the data for a restore in a location that is shared with other clusters, or with etcd's snapshots.
+
+use std::{collections::BTreeMap, fs::OpenOptions, io::Write, os::unix::fs::OpenOptionsExt, path::Path};
+
+use super::{Inventory, Place, reading::PIECE, trouble::Doing};
+use crate::failure::{Failure, code};
+
+impl Inventory {
+    /// Fails if `cluster` has no backups here. An `unattended` restore, whose warnings go unread, also fails if there is more
+    /// than one cluster to choose from.
+    pub(crate) fn check_origin(&self, cluster: Option<&str>, unattended: bool) -> Result<(), Failure> {
+        let newest: BTreeMap<_, _> =
+            self.bases().map(|base| (base.backup.cluster.as_str(), &base.backup.name)).collect();
+        let problem = match cluster {
+            Some(id) if !newest.contains_key(id) => format!("no backup of cluster {id}"),
+            None if unattended && newest.len() > 1 => "backups of more than one cluster".to_owned(),
+            _ => return Ok(()),
+        };
+        let found: Vec<_> = newest.iter().map(|(id, name)| format!("{id} (newest: {name})")).collect();
+        Err(Failure::new(code::ERROR, format!("the location holds {problem}; found [{}]", found.join(", ")))
+            .hint("Name a backup, or choose a cluster with --cluster-id (`restore.clusterId` on Kubernetes)."))
+    }
+}
+
+impl Place {
+    /// Copies a snapshot file from this location to `file`, replacing what an interrupted attempt left.
+    pub(crate) async fn download_snapshot(&self, name: &str, file: &Path) -> Result<(), Failure> {
+        if self.keys.are_given() {
+            return Err(Failure::bad_args("snapshot files are not encrypted; leave out --encryption-key-file"));
+        }
+        let missing = || Failure::new(code::ERROR, format!("{} has no file {name}", self.shown()));
+        let object = self.look(name).await?.ok_or_else(missing)?;
+        let cannot_write =
+            |error: std::io::Error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
+        let _ = std::fs::remove_file(file);
+        let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(cannot_write)?;
+        let mut from = 0;
+        while from < object.bytes {
+            let to = object.bytes.min(from + PIECE);
+            let bytes = self.piece(&object, from, to).await.map_err(|error| self.failed(Doing::Reading, &error))?;
+            out.write_all(&bytes).map_err(cannot_write)?;
+            from = to;
+        }
+        Ok(())
+    }
+}
