@@ -85,7 +85,8 @@ impl Api {
                     Ok(Ok(Err(BuildError::Memory(exhausted)))) if exhausted.permanent => return Err(exhausted.into()),
                     Ok(Ok(Err(BuildError::Memory(exhausted)))) => {
                         // Doubling keeps the work of all failed attempts proportional to the result.
-                        needed = exhausted.wanted.saturating_mul(2).min(self.memory.largest(Pool::Replies));
+                        needed =
+                            exhausted.wanted.saturating_mul(2).min(largest_guess(&self.memory)).max(exhausted.wanted);
                         exhausted.into()
                     }
                     Ok(Err(exhausted)) => exhausted.into(),
@@ -114,6 +115,11 @@ impl Api {
         }
         Ok(reply.pending_in(backlog))
     }
+}
+
+/// The most that a read asks for before it knows its size. A busy member never has the whole pool free.
+pub(super) fn largest_guess(memory: &Budget) -> usize {
+    memory.largest(Pool::Replies) / 4 * 3
 }
 
 fn applied_without_reply(Exhausted { flag, limit, .. }: Exhausted) -> Status {

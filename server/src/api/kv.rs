@@ -124,7 +124,7 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let published = api.handle.published().clone();
     Box::pin(api.build(0, move |memory| {
         // The size is unknown, so the allowance grows until the response fits. Half of it is for the encoded copy.
-        let (largest, mut charge) = (memory.largest(Pool::Replies), memory.empty(Pool::Replies));
+        let (largest, mut charge) = (super::budget::largest_guess(memory), memory.empty(Pool::Replies));
         for allowance in [largest / 64, largest / 16, largest / 4, largest] {
             charge.grow_to(allowance)?;
             match state::read_txn(&published, &view, &request, allowance / 2) {

@@ -6,9 +6,6 @@ use std::{future::poll_fn, time::Duration};
 
 use crate::memory::{Backlog, Budget};
 
-/// A smaller backlog is not worth a connection.
-const MIN_BACKLOG_BYTES: usize = 32 << 10;
-
 /// Counts ticks instead of elapsed time, so that a pause of the server is not blamed on the client.
 const TICK: Duration = Duration::from_secs(1);
 const STALLED_TICKS: u32 = 3;
@@ -19,7 +16,7 @@ const PROGRESS_DIVISOR: usize = 32;
 /// Completes when the connection should be closed.
 pub async fn stalled(backlog: Backlog, memory: Budget) {
     loop {
-        poll_fn(|cx| backlog.poll_at_least(cx, MIN_BACKLOG_BYTES)).await;
+        poll_fn(|cx| backlog.poll_large(cx)).await;
         backlog.take_transferred();
         let mut transferred = 0;
         for tick in 1_u64.. {
@@ -27,7 +24,7 @@ pub async fn stalled(backlog: Backlog, memory: Budget) {
             tokio::time::sleep(TICK).await;
             transferred += backlog.take_transferred();
             let bytes = backlog.bytes();
-            if bytes < MIN_BACKLOG_BYTES || transferred >= bytes / PROGRESS_DIVISOR {
+            if bytes < Backlog::LARGE_BYTES || transferred >= bytes / PROGRESS_DIVISOR {
                 break;
             }
             if tick >= STALLED_TICKS.into() && memory.shortages() > shortages {

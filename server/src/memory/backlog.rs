@@ -29,6 +29,9 @@ pub struct Pending {
 }
 
 impl Backlog {
+    /// A smaller backlog is not worth closing a connection for.
+    pub const LARGE_BYTES: usize = 32 << 10;
+
     #[must_use]
     pub fn add(&self, bytes: usize) -> Pending {
         let mut pending = Pending { backlog: self.clone(), bytes: 0 };
@@ -51,10 +54,10 @@ impl Backlog {
         self.0.transferred.swap(0, Relaxed)
     }
 
-    /// Ready when the backlog has at least `bytes`. Only one task may wait.
-    pub fn poll_at_least(&self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
+    /// Ready when the backlog has at least [`Self::LARGE_BYTES`]. Only one task may wait.
+    pub fn poll_large(&self, cx: &Context<'_>) -> Poll<()> {
         self.0.monitor.register(cx.waker());
-        if self.bytes() >= bytes { Poll::Ready(()) } else { Poll::Pending }
+        if self.bytes() >= Self::LARGE_BYTES { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -67,8 +70,10 @@ impl Pending {
     pub fn set(&mut self, bytes: usize) {
         let counts = &self.backlog.0;
         if bytes > self.bytes {
-            counts.pending.fetch_add(bytes - self.bytes, Relaxed);
-            counts.monitor.wake();
+            let added = bytes - self.bytes;
+            if counts.pending.fetch_add(added, Relaxed) + added >= Backlog::LARGE_BYTES {
+                counts.monitor.wake();
+            }
         } else if bytes < self.bytes {
             counts.pending.fetch_sub(self.bytes - bytes, Relaxed);
         }

@@ -148,7 +148,7 @@ async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys
         client.kv.put(put(0, bytes)).await?;
         let page = client.kv.range(list(3)).await?.into_inner();
         ensure!(page.count as usize == keys && page.kvs[2].value == put(2, bytes).value);
-        Ok(())
+        anyhow::Ok(())
     };
     for connections in stalled.chunks_mut(20) {
         use_member(client.clone()).await?;
@@ -163,7 +163,7 @@ async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys
     use_member(client.clone()).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[tokio::test]
 async fn clients_that_never_read_stay_within_the_budget() -> Result<()> {
     for http2 in ["--http2=own", "--http2=hyper"] {
         let (server, mut client) = member(&["--max-client-memory-bytes=50000000", http2], 50, 250_000).await?;
@@ -176,7 +176,7 @@ async fn clients_that_never_read_stay_within_the_budget() -> Result<()> {
 }
 
 /// The flag has the value that a cgroup of 512 MiB gives by default, so the test needs no privileges.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[tokio::test]
 #[ignore = "long: writes 2 GiB and reads it 40 times"]
 async fn a_member_with_2_gib_and_200_stalled_clients_stays_below_512_mib() -> Result<()> {
     let flag = format!("--max-client-memory-bytes={}", ((512 - 112) << 20) / 3);
