@@ -1,49 +1,56 @@
 #!/usr/bin/env bash
-# Builds the image and installs the operator and the cluster `orders` into the current kubectl context.
+# Builds the programs of a real Kubernetes from the Go modules in tests/lab, once, into a user cache, and prints the folder.
 #
-#   scripts/kubernetes.sh                                  # kind or minikube: loads the image into the nodes
-#   scripts/kubernetes.sh registry.example.com/conclave    # any other cluster: pushes the image with Docker
+#   scripts/kubernetes.sh                 all of one, and what a cluster needs besides: names and disks. Some nine CPU minutes
+#   scripts/kubernetes.sh control-plane   API server, controllers and scheduler of a newer one, without nodes
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-fail() {
-  echo "kubernetes: $*" >&2
-  exit 1
-}
-need() { command -v "$1" >/dev/null || fail "$1 is not on the path"; }
-
-[[ $# -le 1 && ${1:-} != -* ]] || fail "usage: scripts/kubernetes.sh [IMAGE_REPOSITORY]"
-repository=${1:-localhost/conclave}
-[[ ${repository##*/} != *[:@]* ]] || fail "give the repository without a tag; the tag is the version of this checkout"
-need kubectl
-need helm
-context=$(kubectl config current-context)
-case $#:$context in
-  1:*) loader=docker ;;
-  0:kind-*) loader=kind ;;
-  0:minikube) loader=minikube ;;
-  *) fail "context $context is neither kind nor minikube; pass an image repository that its nodes can pull from" ;;
-esac
-need "$loader"
-
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-image=$repository:$(sed -n 's/^appVersion: //p' charts/conclave-cluster/Chart.yaml)
-server=$(scripts/build.sh conclave conclavectl conclave-operator)
-scripts/image.sh "$work/image.tar" "$image" "$(dirname "$server")"
-case $loader in
-  kind) kind load image-archive "$work/image.tar" --name "${context#kind-}" ;;
-  minikube) minikube image load "$work/image.tar" ;;
-  docker)
-    docker load --input "$work/image.tar"
-    docker push "$image"
+module=${1:-kubernetes}
+sources=("$module")
+programs=(kube-apiserver kube-controller-manager kube-scheduler)
+case $module in
+  kubernetes)
+    sources+=(addons)
+    programs+=(kube-proxy kubectl kubelet)
+    ;;
+  control-plane) ;;
+  *)
+    echo "kubernetes: which? 'control-plane', or nothing for all" >&2
+    exit 2
     ;;
 esac
 
-# The context is named explicitly, because the current one may have changed during the build.
-flags=(--install --reset-then-reuse-values --kube-context "$context" --set "image.repository=$repository" --wait)
-helm upgrade conclave charts/conclave-operator --namespace conclave-system --create-namespace "${flags[@]}"
-helm upgrade orders charts/conclave-cluster "${flags[@]}"
-# Helm 3 does not wait for custom resources.
-kubectl --context "$context" wait conclavecluster/orders --for=condition=Ready --timeout=5m
-helm test orders --kube-context "$context"
+cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
+say() { echo "kubernetes: $*" >&2; }
+go=$(scripts/setup.sh oracle)
+
+name=$(cd tests/lab && { "$go" version; find "${sources[@]}" -type f \( -name '*.go' -o -name 'go.*' \) | LC_ALL=C sort | xargs sha256sum; } | sha256sum | cut -c1-16)
+out=$cache/kubernetes-$name
+if [ -x "$out/kube-apiserver" ]; then
+  echo "$out"
+  exit 0
+fi
+
+mkdir -p "$cache"
+work=$(mktemp -d "$cache/kubernetes-build.XXXXXX")
+trap 'rm -rf "$work"' EXIT
+version=$(sed -n 's/^\tk8s.io\/kubernetes v//p' "tests/lab/$module/go.mod")
+say "building Kubernetes $version (once; kept in $out)"
+started=$SECONDS
+# A program that does not know its version is refused by the others.
+major=${version%%.*} minor=$(echo "$version" | cut -d. -f2)
+flags="-s -w"
+for package in k8s.io/component-base/version k8s.io/client-go/pkg/version; do
+  flags+=" -X $package.gitVersion=v$version -X $package.gitMajor=$major -X $package.gitMinor=$minor"
+done
+export CGO_ENABLED=0
+(cd "tests/lab/$module" && "$go" build -trimpath -ldflags "$flags" -o "$work/kubernetes" .) >&2
+for program in "${programs[@]}"; do ln -s kubernetes "$work/$program"; done
+if [ "$module" = kubernetes ]; then
+  (cd tests/lab/addons && "$go" build -trimpath -ldflags "-s -w" -o "$work/addons" .) >&2
+  for program in coredns provisioner; do ln -s addons "$work/$program"; done
+fi
+mv -T "$work" "$out" 2>/dev/null || [ -x "$out/kube-apiserver" ]
+say "done in $((SECONDS - started)) s"
+echo "$out"
