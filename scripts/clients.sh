@@ -2,7 +2,6 @@
 # Maintains the Go and Python packages under clients/. Tools are installed into a user cache.
 #
 #   scripts/clients.sh generate    regenerate their code from proto/proto/conclave/v1
-#   scripts/clients.sh lint        run gofmt, go vet, ruff and mypy
 #   scripts/clients.sh build DIR   install both packages, their examples and their tests into DIR
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -32,15 +31,6 @@ case ${1:-} in
     protoc --go_out="$module:." --go-grpc_out="$module:."
     protoc --python_out=clients/python --pyi_out=clients/python clients/python/conclave/_etcd.proto
     ;;
-  lint)
-    pip_install "$generator" ruff mypy types-grpcio types-protobuf
-    "$(dirname "$go")/gofmt" -d clients/go
-    "$go" -C clients/go vet -trimpath ./...
-    cd clients/python
-    "$tools/bin/ruff" format --no-cache --check
-    "$tools/bin/ruff" check --no-cache
-    "$tools/bin/mypy" --cache-dir="$tools/mypy" conclave examples tests
-    ;;
   build)
     out=$(realpath "${2:?build needs a directory}")
     "$go" -C clients/go build -trimpath -o "$out/go-holder" ./examples/holder
@@ -50,7 +40,7 @@ case ${1:-} in
     pip_install --no-compile --target "$out/python" "$out/source"
     ;;
   *)
-    sed -n '2,6s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,5s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

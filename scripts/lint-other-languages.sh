@@ -11,8 +11,8 @@ files() {
 
 files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
 files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
-files '*.py' ':!*tests/*' | xargs -r "$linters/mypy" --strict --cache-dir=/dev/null
-files '*.go' | xargs -r dirname | sort -u | xargs -r -I{} "$go" -C {} vet .
+files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir=/dev/null
+files '*.go' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .
 
 javascript=$(files '*.js' '*.mjs')
 if [ -n "$javascript" ]; then

@@ -9,7 +9,7 @@ cargo clippy --locked --workspace --all-targets -- -D warnings
 cargo clippy --locked --workspace --test compat --test faults -- -D warnings
 scripts/lint-other-languages.sh
 cargo test --quiet --locked --workspace --test tidy
-unformatted=$("$(dirname "$(scripts/setup.sh oracle)")/gofmt" -l tests docs)
+unformatted=$("$(dirname "$(scripts/setup.sh oracle)")/gofmt" -l clients docs tests)
 [ -z "$unformatted" ] || { echo "lint: gofmt $unformatted" >&2; exit 1; }
 rustfmt --edition 2024 --check tests/foreign/rust/src/main.rs
 echo "step passed: lint"

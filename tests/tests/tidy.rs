@@ -207,7 +207,7 @@ fn files(extension: &str) -> Vec<PathBuf> {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if path.is_dir() {
                 // Build output and other worktrees are not ours to judge.
-                if !name.starts_with('.') && !["target", "data", "node_modules", "venv"].contains(&name) {
+                if !name.starts_with('.') && !["target", "node_modules", "venv"].contains(&name) {
                     walk(&path, extension, found);
                 }
             } else if path.extension().is_some_and(|e| e == extension) {
