@@ -323,8 +323,7 @@ impl State {
                 fingerprint: Fingerprint::of(header, command),
                 result: applied.reply.as_ref().map(|_| Told::Whole(done.outcome)).map_err(|error| *error),
             };
-            let keys = self.limits.window_keys;
-            self.settled.window.remember(&mut writer.batch, &key, &remembered, keys);
+            self.settled.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
         }
     }
 }

@@ -262,6 +262,13 @@ async fn make_room(client: &mut Client, each: &mut [Client]) -> Result<()> {
     client.kv.compact(compact).await.context("a compaction goes on")?;
     for one in each {
         one.maintenance.defragment(pb::DefragmentRequest {}).await?;
+        // Conclave responds after two seconds at most, and finishes in the background.
+        eventually("reclaimed space", async || {
+            let status = one.maintenance.clone().status(pb::StatusRequest {}).await?.into_inner();
+            ensure!(status.db_size < status.db_size_quota / 5, "{status:?}");
+            Ok(())
+        })
+        .await?;
     }
     Ok(())
 }
