@@ -37,7 +37,7 @@ case ${1:-} in
     "$go" -C clients/go test -trimpath -vet=off -c -o "$out/go-tests"
     # From a copy, because setuptools writes into the source directory.
     cp -rT clients/python "$out/source"
-    pip_install --no-compile --target "$out/python" "$out/source"
+    pip_install --no-compile --no-warn-conflicts --target "$out/python" "$out/source"
     ;;
   *)
     sed -n '2,5s/^# \{0,1\}//p' "$0" >&2

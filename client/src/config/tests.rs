@@ -65,7 +65,7 @@ fn the_last_good_value_stays() {
         ("\u{1}", "expected value"),
     ] {
         assert_eq!(store.set(&[("value", text)]), (6, false), "{text}");
-        let why = format!("what was written at revision {} is not taken: {why}", store.now.revision);
+        let why = format!("the configuration of revision {} was rejected: {why}", store.now.revision);
         assert!(store.rejection().starts_with(&why), "{} for {text}", store.rejection());
     }
     assert_eq!(store.set(&[("value", "")]), (6, false));

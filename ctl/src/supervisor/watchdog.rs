@@ -50,7 +50,8 @@ pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
 
 async fn watch(args: &[OsString]) -> io::Result<()> {
     let [parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
-    let parent_lives = || *parent == *Pid::as_raw(getppid()).to_string();
+    let parent_id = parent.to_string_lossy().parse::<i32>().map_err(io::Error::other)?;
+    let parent_lives = || Pid::as_raw(getppid()) == parent_id;
     let mut woken = unix::signal(SignalKind::child())?;
     set_child_subreaper(Some(getpid()))?;
     set_parent_process_death_signal(Some(Signal::CHILD))?;
