@@ -4,8 +4,10 @@ use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use conclave_server::{
     engine::{Engine, MemoryEngine},
+    members,
     node::{
         Opening, Prepared, RecoveryLoop, Staging,
+        datadir::noted_members,
         log::{LogOptions, LogStore},
     },
     state::{LEVEL, State},
@@ -19,7 +21,7 @@ use super::{
     peers::Doors,
     probe::Probe,
     schedule::Thread,
-    volume::{SimVolume, StoreHealth},
+    volume::{ROOT, SimVolume, StoreHealth},
 };
 
 /// How a machine came to be, and whether it is still one.
@@ -131,6 +133,15 @@ impl Machine {
 
     pub(super) fn flush(&self) {
         Engine::from(self.engine.clone()).flush();
+    }
+
+    /// Whether its store names another member, or its member file does if the store is empty.
+    pub(super) fn knows_a_peer(&self) -> bool {
+        let mut known = members::all(&Engine::from(self.engine.clone()).view());
+        if known.is_empty() {
+            known = noted_members(&self.disk.folder(ROOT), self.cluster).unwrap_or_default();
+        }
+        known.iter().any(|member| member.id != self.id)
     }
 
     pub(super) fn is_up(&self) -> bool {

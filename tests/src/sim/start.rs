@@ -21,7 +21,7 @@ use super::{
     probe::Probe,
     schedule::{Task, Thread},
     seen::{Seen, Started},
-    volume::{ROOT, SimVolume},
+    volume::{ROOT, SimVolume, StoreHealth},
     world::World,
 };
 
@@ -110,6 +110,10 @@ impl World {
         (machine.incarnation, machine.initialised) = (prepared.identity().incarnation, prepared.identity().initialised);
         let (id, life, recovery) = (machine.id, machine.life, prepared.recovery());
         machine.listening_since_us = (self.schedule.now_us(), machine.local_us(self.schedule.now_us()));
+        if recovery.is_none() && machine.store_health.get() == StoreHealth::Quarantined && !machine.has_begun_anew() {
+            // A staged snapshot has rebuilt the store, so the intact log is not replaced.
+            machine.rots -= 1;
+        }
         machine.recovery = prepared.begin_recovery();
         (machine.doors, machine.prepared) = (Some(doors), Some(prepared));
         if let Some(why) = recovery.as_ref().map(|recovery| recovery.why()) {
@@ -199,13 +203,18 @@ impl World {
         }
     }
 
-    /// Only an injected disk fault or an outdated binary may prevent a start.
+    /// Only an outdated binary, an injected disk fault, or data loss with no known peer to recover from may prevent a start.
     fn start_failed(&mut self, place: usize, error: &StartError) {
         let machine = &mut self.machines[place];
         if let StartError::Level { agreed, .. } = *error {
             machine.level = agreed;
             self.counts.old_binaries_rejected += 1;
             return self.crash(place, "exits because its feature level is too low, and is upgraded");
+        }
+        let is_data_loss = machine.before_loss.is_some() && error.exit().1.starts_with("data-");
+        if is_data_loss && machine.prepared.is_none() && !machine.disk.is_off() && !machine.knows_a_peer() {
+            machine.refuses = true;
+            return self.crash(place, "exits because it knows no member to recover from");
         }
         let is_injected = machine.disk.is_off() || error.exit().1.starts_with("disk-");
         assert!(is_injected, "seed {}: m{} cannot start: {error}", self.seed, machine.id);
