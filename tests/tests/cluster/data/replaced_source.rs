@@ -95,7 +95,7 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
             let outcome = in_time("an error", watcher.next()).await?;
             ensure!(matches!(outcome, Err(Error::Compacted)), "{kind:?}, {history}: {outcome:?}");
             put(&Client::connect(&source.url()).await?, "k/z", "", 0).await?;
-            let expected = || history.bytes().chain([b'z']);
+            let expected = || history.bytes().chain(*b"z");
             let matches = cache.until(|listing| listing.kvs.iter().map(|kv| kv.key[2]).eq(expected()).then_some(()));
             in_time("the cache", matches).await??;
         }
