@@ -38,8 +38,6 @@ mod url;
 mod value;
 mod yaml;
 
-#[cfg(test)]
-mod compatibility_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 #[cfg(test)]

@@ -1,3 +1,5 @@
+mod compatibility;
+
 use std::time::Duration;
 
 use super::{

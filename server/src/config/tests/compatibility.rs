@@ -1,7 +1,6 @@
 //! Inputs that etcd 3.4 to 3.7 accept must have the same meaning as their plain equivalent.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use super::{Asked, Config, file, read, same_urls};
+use crate::config::{Asked, Config, file, read, same_urls};
 
 /// Parses flags and `ETCD_` variables, separated by spaces.
 fn config(line: &str) -> Config {
