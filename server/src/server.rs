@@ -283,13 +283,7 @@ impl Server {
 
     /// Serves until a signal asks for the end.
     fn run(self) -> Result<(), Failure> {
-        let services = Services::new(
-            &self.config,
-            self.memory,
-            api_threads(&self.config),
-            self.signals.clone(),
-            self.certificates,
-        )?;
+        let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates)?;
         let settings = settings(&self.config);
         let stopping = self.signals.stopping.clone();
         let mut joins = Vec::new();

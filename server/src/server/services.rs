@@ -128,16 +128,14 @@ pub(super) struct Services {
 }
 
 impl Services {
-    /// For `threads` workers that serve clients.
     pub(super) fn new(
         config: &Config,
         memory: Budget,
-        threads: usize,
         signals: Signals,
         certificates: Arc<Certificates>,
     ) -> Result<Self, String> {
         let counts = || Calls::new(Method::ALL.len()).timed(config.log.slow_call, config.http.extensive_metrics);
-        let calls: Vec<_> = (0..threads).map(|_| Arc::new(counts())).collect();
+        let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
         let apart = Arc::new(counts());
         let labels = |method: &Method| MethodLabels {
             service: method.service(),

@@ -552,6 +552,25 @@ async fn requests_that_do_not_end() -> Result<()> {
     Ok(())
 }
 
+/// An unread list holds only one chunk, so other clients still get theirs.
+#[tokio::test]
+async fn lists_that_nobody_reads() -> Result<()> {
+    let doors = Doors::open("http", &["--max-reply-bytes=4000000"])?;
+    let mut client = Client::connect(&doors.server.url()).await?;
+    for n in 0..8 {
+        let (key, value) = (format!("l/{n}").into(), vec![b'x'; 1_000_000].into());
+        client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
+    }
+    let list = pb::RangeRequest { key: "l/".into(), range_end: "l0".into(), ..Default::default() };
+    let mut silent = Connection::open(doors.server.client)?;
+    let message = list.encode_to_vec();
+    call(&mut silent, 1, "/etcdserverpb.KV/Range", message.len(), &message)?;
+    silent.until(http2::DATA)?;
+    ensure!(client.kv.range(list).await?.into_inner().kvs.len() == 8);
+    // Memory was never short, so the slow client keeps its connection.
+    silent.ping()
+}
+
 /// Its share is used up, and nobody else's. What it holds it may go on to hold.
 #[tokio::test]
 async fn a_user_who_asks_too_often() -> Result<()> {
