@@ -6,7 +6,7 @@
 //! Reading order: [`process`] starts a server of either kind, [`cluster`] several, [`growing`] some that come and go, [`proxy`] is a bad network between them,
 //! [`client`] talks to them, [`differential`] compares the two,
 //! [`sim`] is a machine that crashes on command; [`chaos`] is the same with real processes, judged by [`history`]; [`power`] gives them
-//! disks whose power is cut, and [`rot`] files that are damaged; the [`ledger`] has what they add up to. [`contenders`] want one lock, by the services and by etcd's client library;
+//! disks whose power is cut, and [`rot`] files that are damaged. [`contenders`] want one lock, by the services and by etcd's client library;
 //! a [`holder`] has one, and can be killed.
 //! [`http2`] speaks to a server frame by frame, [`json`] to its gateway. [`drop_in`] starts servers as other people do, by their
 //! [`start_lines`], and [`names`] is where they find each other. [`pki`] makes certificates, and [`secured`] servers that want to see them.
@@ -32,7 +32,6 @@ pub mod holder;
 pub mod http2;
 pub mod json;
 pub mod lab;
-pub mod ledger;
 pub mod names;
 pub mod pki;
 pub mod power;

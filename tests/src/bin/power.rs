@@ -2,15 +2,11 @@
 //!
 //! Needs root and loop devices, and is better with `mkfs.xfs` (`scripts/setup.sh power`).
 
-use std::{
-    path::{Path, PathBuf},
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use conclave_tests::{
-    ledger::{self, Campaign, Sum},
     power::{
         Load, Plan, Report,
         disk::{FileSystem, inside, possible, run_inside},
@@ -52,22 +48,6 @@ struct Args {
     /// A short run, in which not everything has to happen.
     #[arg(long)]
     short: bool,
-    /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
-    #[arg(long)]
-    ledger: Option<PathBuf>,
-}
-
-fn sum(report: &Report, time: Duration, violations: u64) -> Sum {
-    let Report { rounds, lost, history, .. } = report;
-    Sum {
-        runs: *rounds as u64,
-        time,
-        operations: (history.done + report.flooded) as u64,
-        crashes: (report.all + report.some) as u64,
-        disk_faults: (lost.markers + lost.log_files + lost.engine_files) as u64,
-        violations,
-        ..Sum::default()
-    }
 }
 
 fn main() -> Result<()> {
@@ -94,7 +74,7 @@ fn main() -> Result<()> {
     if let Some(scenario) = &args.scenario {
         return runtime.block_on(play(scenario, &folder, first));
     }
-    let (mut all, began) = (Report::default(), Instant::now());
+    let mut all = Report::default();
     for n in 0..args.rounds {
         let seed = first + n as u64;
         let load = match args.load.as_deref() {
@@ -114,16 +94,11 @@ fn main() -> Result<()> {
         std::fs::create_dir(&folder)?;
         let bound = Duration::from_secs(args.bound);
         let plan = Plan { size, seed, cuts: args.cuts, load, file_system, bound, folder };
-        let report = runtime.block_on(round(&plan)).with_context(|| format!("{plan:?}"));
-        if report.is_err() {
-            ledger::note(args.ledger.as_deref(), Campaign::Power, &sum(&all, began.elapsed(), 1))?;
-        }
-        let report = report?;
+        let report = runtime.block_on(round(&plan)).with_context(|| format!("{plan:?}"))?;
         println!("seed {seed}, {size} members, {load:?} on {file_system:?}: {report:?}");
         all.add(report);
     }
     println!("{all:#?}");
-    ledger::note(args.ledger.as_deref(), Campaign::Power, &sum(&all, began.elapsed(), 0))?;
     let missing = all.missing();
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));
@@ -137,11 +112,7 @@ fn kill_guests(args: &Args, seed: u64) -> Result<()> {
         skip("no user-mode Linux: no kernel is killed");
         return Ok(());
     }
-    let began = Instant::now();
-    let judged = guest::campaign(args.cuts, seed);
-    let counted = judged.as_ref().copied().unwrap_or_default();
-    ledger::note(args.ledger.as_deref(), Campaign::Power, &sum(&counted, began.elapsed(), judged.is_err().into()))?;
-    let Report { all, flooded, lost, .. } = judged?;
+    let Report { all, flooded, lost, .. } = guest::campaign(args.cuts, seed)?;
     println!(
         "{all} kernels killed, {} lost an unsynced file; all {flooded} acknowledged writes are there",
         lost.markers

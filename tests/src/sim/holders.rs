@@ -4,7 +4,7 @@
 //! They are there only if clocks run alike: a promise is made on one clock and kept on another, and they may differ by a thousandth.
 
 use bytes::Bytes;
-use conclave_client::{Pulse, State};
+use conclave_client::{Heartbeat, State};
 use conclave_proto::{
     conclave::{
         raft::v1::{LeaseGrant, command::Kind},
@@ -78,7 +78,7 @@ pub(super) struct Holder {
     /// The member has asked the leader for more time.
     renewing: bool,
     hold: Option<Hold>,
-    pulse: Pulse,
+    pulse: Heartbeat,
     lock: Lock,
     /// Number of its place in the line.
     place: u64,
@@ -91,7 +91,7 @@ pub(super) struct Holder {
 impl Holder {
     pub(super) fn new() -> Self {
         let (life, member, session, stream, asked_ms, renewing) = Default::default();
-        let (hold, pulse, lock, place, busy, owed) = (None, Pulse::default(), Lock::Nothing, 1, false, 0);
+        let (hold, pulse, lock, place, busy, owed) = (None, Heartbeat::default(), Lock::Nothing, 1, false, 0);
         Self { life, member, session, stream, asked_ms, renewing, hold, pulse, lock, place, busy, owed }
     }
 

@@ -2,10 +2,7 @@
 //!
 //! As root, with `ip` and `iptables` (`scripts/setup.sh chaos`), members get network namespaces of their own.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
@@ -17,7 +14,6 @@ use conclave_tests::{
         report::Report,
         round,
     },
-    ledger::{self, Campaign, Sum},
     process::{Kind, skip},
 };
 
@@ -55,26 +51,6 @@ struct Args {
     /// A short run, in which not everything has to happen.
     #[arg(long)]
     short: bool,
-    /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
-    #[arg(long)]
-    ledger: Option<PathBuf>,
-}
-
-fn sum(report: &Report, time: Duration, violations: u64) -> Sum {
-    let Report { rounds, strokes, history, .. } = report;
-    Sum {
-        runs: *rounds as u64,
-        time,
-        operations: history.done as u64,
-        crashes: strokes.kills as u64,
-        cuts: strokes.partitions as u64,
-        pauses: strokes.pauses as u64,
-        disk_faults: (strokes.slow_disks + strokes.failing_disks + strokes.full_disks + strokes.power_cuts) as u64,
-        clock_faults: strokes.clock_steps as u64,
-        member_changes: strokes.member_changes as u64,
-        transfers: strokes.transfers as u64,
-        violations,
-    }
 }
 
 fn main() -> Result<()> {
@@ -139,9 +115,6 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
         let plan =
             Plan { kind, size, seed, means, short_logs, shims, previous, kills, folder: folder.path().to_owned() };
         let judged = round(&plan, network).await;
-        if judged.is_err() {
-            ledger::note(args.ledger.as_deref(), Campaign::Chaos, &sum(&all, began.elapsed(), 1))?;
-        }
         let again = || format!("again with `make chaos SEED={seed} MEMBERS={size}`; kept: {}", folder.keep().display());
         let report = judged.with_context(again)?;
         let (answers, kills) = (report.history.done, report.strokes.kills);
@@ -149,7 +122,6 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
         all.add(&report);
     }
     println!("{all}");
-    ledger::note(args.ledger.as_deref(), Campaign::Chaos, &sum(&all, began.elapsed(), 0))?;
     let missing = all.missing(means);
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));

@@ -1,13 +1,8 @@
 //! Damages the files of a real member, one at a time; no answer may be wrong.
 
-use std::{path::PathBuf, time::Instant};
-
 use anyhow::{Result, ensure};
 use clap::Parser;
-use conclave_tests::{
-    ledger::{self, Campaign, Sum},
-    rot::Report,
-};
+use conclave_tests::rot::Report;
 
 /// Damages of one member; then another is made.
 const ROUND: usize = 200;
@@ -23,14 +18,11 @@ struct Args {
     /// Of the first round; later ones count on. By default another one each time.
     #[arg(long)]
     seed: Option<u64>,
-    /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
-    #[arg(long)]
-    ledger: Option<PathBuf>,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let (args, began, mut report) = (Args::parse(), Instant::now(), Report::default());
+    let (args, mut report) = (Args::parse(), Report::default());
     let (first, mut runs) = (args.seed.unwrap_or_else(|| rand::random::<u32>().into()), 0);
     while report.count() < args.damages && report.violations.is_empty() {
         let (seed, damages) = (first + runs, ROUND.min(args.damages - report.count()));
@@ -43,10 +35,7 @@ async fn main() -> Result<()> {
         runs += 1;
     }
     println!("{report}");
-    let (disk_faults, violations) = (report.count() as u64, report.violations.len() as u64);
-    let sum = Sum { runs, time: began.elapsed(), disk_faults, violations, ..Sum::default() };
-    ledger::note(args.ledger.as_deref(), Campaign::Rot, &sum)?;
-    ensure!(violations == 0, "again with `make rot SEED={}`", first + runs - 1);
+    ensure!(report.violations.is_empty(), "again with `make rot SEED={}`", first + runs - 1);
     ensure!(!args.heal || report.unhealed() * 100 <= report.count(), "{} were not healed", report.unhealed());
     Ok(())
 }

@@ -7,7 +7,6 @@ use std::{
     num::NonZero,
     ops::Range,
     panic::catch_unwind,
-    path::PathBuf,
     process::ExitCode,
     sync::Mutex,
     thread,
@@ -18,7 +17,6 @@ use anyhow::Result;
 use clap::Parser;
 use conclave_tests::{
     bench::cpu,
-    ledger::{self, Campaign, Sum},
     sim::{BACKGROUND, Case, Counts},
 };
 
@@ -61,9 +59,6 @@ struct Options {
     /// Print each event, and a picture of who led, who was cut off and what was lost.
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Adds a line to this file of what campaigns add up to: `tests/ledger.tsv`.
-    #[arg(long)]
-    ledger: Option<PathBuf>,
 }
 
 /// What the threads of a campaign share.
@@ -80,26 +75,6 @@ impl Progress {
         let goes_on = self.failed.is_empty() && (!self.seeds.is_empty() || Instant::now() < self.until);
         self.seeds.start += 1;
         goes_on.then_some(self.seeds.start - 1)
-    }
-}
-
-fn sum(counts: &Counts, violations: u64) -> Sum {
-    let Counts { disk_errors, unsynced_lost, rotten, wiped, slow_disks, .. } = counts;
-    Sum {
-        runs: counts.runs,
-        time: Duration::from_millis(counts.virtual_ms),
-        operations: counts.acknowledged + counts.reads + counts.serializable_reads + counts.past_reads,
-        crashes: counts.crashes,
-        cuts: counts.partitions + counts.one_way + counts.partial,
-        pauses: counts.pauses,
-        disk_faults: disk_errors + unsynced_lost + rotten + wiped + slow_disks,
-        clock_faults: counts.clock_jumps + counts.clock_freezes,
-        member_changes: counts.members_added
-            + counts.members_promoted
-            + counts.members_removed
-            + counts.members_replaced,
-        transfers: counts.transfers,
-        violations,
     }
 }
 
@@ -129,9 +104,6 @@ fn main() -> Result<ExitCode> {
     let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?;
     thread::scope(|scope| (0..jobs.get()).for_each(|_| drop(scope.spawn(|| work(&options, &progress)))));
     let Progress { counts, failed, .. } = progress.into_inner()?;
-    if options.seed.is_none() {
-        ledger::note(options.ledger.as_deref(), Campaign::Simulator, &sum(&counts, failed.len() as u64))?;
-    }
     if let Some(case) = failed.first() {
         println!("seed {} failed; again with: scripts/sim.sh {case} --trace", case.seed);
         if options.seed.is_none() {
