@@ -3367,6 +3367,7 @@ spec:
             nullable: true
             properties:
               conditions:
+                default: []
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
