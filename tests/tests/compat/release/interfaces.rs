@@ -82,9 +82,11 @@ async fn metrics_keep_their_names_and_types() -> Result<()> {
         (Cluster::unproxied(Kind::Conclave, 3, Vec::new())?, fs::read_to_string(fixture("metrics.txt"))?);
     // Some metrics appear with their first sample.
     let first = cluster.members[0].client;
-    post(first, "/v3/kv/put", &[], r#"{"key":"YQ=="}"#)?;
+    let member = post(first, "/v3/kv/put", &[], r#"{"key":"YQ=="}"#)?.value()?["header"]["member_id"].take();
+    let alarm = format!(r#"{{"action":"ACTIVATE","alarm":"NOSPACE","memberID":{member}}}"#);
     ["/health", "/livez", "/readyz"].into_iter().try_for_each(|path| get(first, path).map(drop))?;
     eventually("complete set of metrics", async || {
+        post(first, "/v3/maintenance/alarm", &[], &alarm)?;
         let pages: String =
             cluster.members.iter().map(|member| get(member.client, "/metrics")).collect::<Result<_>>()?;
         let missing: Vec<_> =
