@@ -212,7 +212,8 @@ impl World {
 
     fn last_write(&mut self, client: usize, member: usize) {
         let op = self.number();
-        let value = Bytes::from(format!("{op}.last"));
+        // Larger than the queue of the watch hub. Watchers must get it although no later revision reveals the gap.
+        let value = Bytes::from(format!("{op:.<4000}"));
         let put = pb::PutRequest { key: commands::key(&mut self.rng), value, ..Default::default() };
         self.call_write(
             client,
