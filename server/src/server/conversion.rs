@@ -83,7 +83,9 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
             .map_err(|error| error.to_string())?;
         let others = etcd.membership.members.extract_if(.., |member| member.id != own);
         etcd.membership.removed.extend(others.map(|member| member.id));
-    } else if elect(config, listeners, &etcd, conversion).await? == Outcome::Join {
+    } else if let Outcome::Join(running) = elect(config, listeners, &etcd, conversion).await? {
+        // The others may be joining too, and would let a request time out.
+        etcd.membership.members.sort_by_key(|member| member.id != running);
         // Clears what an interrupted attempt as the source left.
         Building::begin(&dir).map_err(|error| error.to_string())?.abandon();
         return join(config, &etcd);

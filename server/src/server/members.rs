@@ -203,9 +203,10 @@ pub(super) async fn join(
     }
     let (mut own, ask) = (urls(&config.advertise_peer), whom_to_ask(config)?);
     let mut said = String::new();
-    for attempt in 0_usize.. {
-        let Some(claim) = opening.claim() else { break };
-        let url = &ask[attempt % ask.len()];
+    // A member that responds gets the next request too.
+    let mut failures = 0_usize;
+    while let Some(claim) = opening.claim() {
+        let url = &ask[failures % ask.len()];
         let (cluster, claimed) = match claim {
             Claim::Unknown => (None, None),
             Claim::Known { cluster, member, incarnation } => (Some(cluster), Some((member, incarnation))),
@@ -250,6 +251,7 @@ pub(super) async fn join(
             Ok((_, JoinAnswer::Unavailable)) => format!("{url} cannot say now which member this is"),
             Err(why) => why,
         };
+        failures += 1;
         if why != said {
             tracing::warn!(target: "conclave", why, "waits to be let into the cluster");
             said = why;
@@ -268,7 +270,7 @@ fn urls(urls: &[Endpoint]) -> Vec<String> {
 /// With etcd's flags the initial cluster names the others; with ours they are given.
 fn whom_to_ask(config: &Config) -> Result<Vec<String>, Failure> {
     let asked = match &config.mode {
-        Mode::Join(given) => urls(given),
+        Mode::Join(given) => given.iter().map(Endpoint::to_string).collect(),
         _ => {
             let initial = config.initial_cluster.as_ref().map_err(|why| Failure::from(why.clone()))?;
             initial.iter().filter(|(name, _)| **name != config.name).flat_map(|(_, list)| urls(list)).collect()

@@ -103,7 +103,7 @@ fn start_patroni(program: &Path, dir: &Path, name: &str, store: SocketAddr) -> R
         "name": name,
         "etcd3": { "host": store },
         "restapi": { "listen": api, "connect_address": api },
-        "bootstrap": { "dcs": { "ttl": 20, "loop_wait": 1, "retry_timeout": 9 }, "initdb": ["no-locale"] },
+        "bootstrap": { "dcs": { "ttl": 20, "loop_wait": 1, "retry_timeout": 9 }, "initdb": ["no-locale", "no-sync"] },
         "watchdog": { "mode": "off" },
         "postgresql": {
             "listen": postgres,
@@ -112,7 +112,7 @@ fn start_patroni(program: &Path, dir: &Path, name: &str, store: SocketAddr) -> R
             "bin_dir": program.parent().context("a directory")?,
             "pgpass": file.with_extension("pgpass"),
             "parameters": { "unix_socket_directories": dir, "fsync": "off" },
-            "basebackup": { "checkpoint": "fast" },
+            "basebackup": ["no-sync", { "checkpoint": "fast" }],
             "authentication": { "superuser": { "username": "postgres" }, "replication": { "username": "replicator" } },
         },
     });

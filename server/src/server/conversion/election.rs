@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Convert,
-    /// Another member has won and is running.
-    Join,
+    /// The cluster is running, and this member of it responded.
+    Join(MemberId),
 }
 
 /// What each waiting member announces.
@@ -88,7 +88,7 @@ pub(super) async fn run(
             for member in members.iter().filter(|member| member.id != id) {
                 match poll(dialer, cluster.0, member).await {
                     Ok(Some(ballot)) => others.push(ballot),
-                    Ok(None) => return Ok(Outcome::Join),
+                    Ok(None) => return Ok(Outcome::Join(member.id)),
                     Err(error) => missing.push(error),
                 }
             }
@@ -118,7 +118,13 @@ async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<B
         match announcement::fetch(dialer, url).await.map(|line| serde_json::from_str::<Ballot>(&line)) {
             Ok(Ok(ballot)) if (ballot.cluster, ballot.member) == (cluster, member.id.0) => return Ok(Some(ballot)),
             Ok(_) => errors.push(format!("{url}: it has another member or cluster ID")),
-            Err(error) => errors.push(format!("{url}: {error}")),
+            Err(error) => {
+                errors.push(format!("{url}: {error}"));
+                // A member that is converting or joining accepts no connections.
+                if error.kind() == std::io::ErrorKind::TimedOut {
+                    continue;
+                }
+            }
         }
         // Without a claim, this request changes nothing. Only a member with a leader can respond to it.
         let response = peer::ask(dialer, url, &JoinAsk { peer_urls: member.peer_urls.clone(), claim: None }).await;
