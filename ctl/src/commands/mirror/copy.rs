@@ -111,7 +111,14 @@ impl Mirror {
         loop {
             tokio::select! {
                 changes = watcher.next() => {
-                    let mut changes = changes?;
+                    let mut changes = match changes {
+                        // The watcher resumes where it stopped. `mirror` checks its checkpoint first, in its own loop.
+                        Err(error) if error.is_transient() && !self.destination.is_claimed() => {
+                            crate::print::warn(format_args!("{error}; reconnecting"));
+                            continue;
+                        }
+                        changes => changes?,
+                    };
                     // What came during the last write shares the next one.
                     while changes.events.len() < PAGE as usize
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
