@@ -75,7 +75,7 @@ impl Door {
     pub(super) async fn give_back_all(&self) {
         loop {
             let request = until(|| locked(&self.wire).given_back.pop()).await;
-            while self.write(request.clone()).await.is_err_and(|error| error.is_passing()) {}
+            while self.write(request.clone()).await.is_err_and(|error| error.is_transient()) {}
         }
     }
 }

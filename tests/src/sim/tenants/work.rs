@@ -54,7 +54,7 @@ async fn insist<T>(door: &Door, mut attempt: impl AsyncFnMut() -> Result<T, Erro
             Ok(done) => return done,
             Err(Error::Fenced) => door.books().counts.fenced += 1,
             Err(Error::Full { .. } | Error::Blocked { .. } | Error::Held | Error::SessionLost) => {}
-            Err(error) => assert!(error.is_passing(), "a recipe fails: {error}"),
+            Err(error) => assert!(error.is_transient(), "a recipe fails: {error}"),
         }
         dawdle(door, 400).await;
     }
@@ -141,7 +141,7 @@ async fn shards(door: &Door) -> Result<(), Error> {
             ever_had.push(shard);
         }
         if door.random().is_multiple_of(10) {
-            member.weigh(door.random() as u32 % 4).await?;
+            member.set_weight(door.random() as u32 % 4).await?;
         }
         let Some(shard) = ever_had.iter().rev().nth(door.random() as usize % 4) else { return Ok(()) };
         shard.put(format!("t/fenced/{}", shard.number()), shard.token().to_string()).await.map(drop)
