@@ -91,6 +91,8 @@ fn with_imports(file: FileDescriptor) -> MessageResponse {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
     use prost::Message;
     use prost_reflect::prost_types::FileDescriptorProto;
 
