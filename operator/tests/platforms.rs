@@ -96,6 +96,15 @@ fn backup_pods_do_not_inherit_labels_that_keep_members_apart() {
 }
 
 #[test]
+fn a_backup_pod_prunes_only_its_own_cluster() {
+    let mut cluster = with("replicas", &json!(3));
+    cluster.status.get_or_insert_default().cluster_id = Some("ab".to_owned());
+    let pod = manifest::backup(&cluster, &backup(&json!({ "claim": "b" }), &json!({ "last": 1 })), 1);
+    let expected = json!([{ "name": "CONCLAVE_PRUNE_CLUSTER_ID", "value": "ab" }]);
+    assert_eq!(json!(pod.spec)["containers"][0]["env"], expected);
+}
+
+#[test]
 fn backup_and_restore_options_reach_conclavectl() {
     let place = json!({ "claim": "b", "encryptionKeySecret": { "name": "keys", "key": "k" } });
     let key = "--encryption-key-file=/run/encryption/k";

@@ -136,6 +136,14 @@ impl Inventory {
         Self { catalog, chains, histories }
     }
 
+    /// The history that began after all others had ended, as after a restore. `None` if clusters write here side by side.
+    pub(super) fn current(&self) -> Option<&History> {
+        let (latest, others) = self.histories.split_last()?;
+        let began = latest.bases.iter().map(|base| base.backup.created.timestamp()).min()?;
+        let mut other_bases = others.iter().flat_map(|history| &history.bases);
+        other_bases.all(|base| base.end().time.timestamp() <= began).then_some(latest)
+    }
+
     /// All usable backups, history by history.
     pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Base> {
         self.histories.iter().flat_map(|history| &history.bases)

@@ -31,15 +31,18 @@ pub(crate) struct Rules {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scope<'s> {
     All,
+    /// The only history that is still being written, if there is one.
+    Current,
     Cluster(&'s str),
     /// The history that contains the backup with this name.
     HistoryOf(&'s str),
 }
 
 impl Scope<'_> {
-    fn includes(self, history: &History) -> bool {
+    fn includes(self, inventory: &Inventory, history: &History) -> bool {
         match self {
             Self::All => true,
+            Self::Current => inventory.current().is_some_and(|current| std::ptr::eq(current, history)),
             Self::Cluster(id) => history.newest().cluster == id,
             Self::HistoryOf(name) => history.bases.iter().any(|base| base.backup.name == name),
         }
@@ -66,7 +69,7 @@ impl Kept {
             Self::Last => "within --keep-last",
             Self::Young => "within --keep-days",
             Self::Boundary => "it marks where the cluster went back to an earlier state",
-            Self::OutOfScope => "it belongs to another cluster",
+            Self::OutOfScope => "its cluster is not selected",
             Self::Damaged => "damaged; inspect it and delete it manually",
         }
     }
@@ -89,7 +92,7 @@ pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: D
     // For each chain, the lowest Raft index that must stay.
     let mut needed = BTreeMap::new();
     for history in &inventory.histories {
-        let (is_in_scope, mut seen_chains) = (scope.includes(history), BTreeSet::new());
+        let (is_in_scope, mut seen_chains) = (scope.includes(inventory, history), BTreeSet::new());
         // An idle cluster produces no increments, so a chain that is up to date may be live however old it is.
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
         for (newer, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {

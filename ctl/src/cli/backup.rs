@@ -111,9 +111,11 @@ Downloads are kept next to the data directory, as DIR.restoring and DIR.incremen
 Example:
   conclavectl backup prune --from=s3://bucket/prod --keep-last=24 --keep-days=14 --dry-run
 
-A backup is kept if either rule keeps it. Each cluster counts separately, and so does a cluster that was
-bootstrapped again with the same ID. Pruning always keeps the newest backup of each, the backup that the latest
-increments need, damaged backups, and objects that conclavectl did not write.")]
+A backup is kept if either rule keeps it. Pruning always keeps a cluster's newest backup, the backup that the
+latest increments need, damaged backups, and objects that conclavectl did not write.
+
+If one cluster replaced another in the location, only the later one is pruned. If clusters write there side by
+side, no backup is deleted without --cluster-id (or $CONCLAVE_PRUNE_CLUSTER_ID) or --all-clusters.")]
     Prune {
         #[arg(hide = true)]
         args: Vec<String>,
@@ -124,6 +126,9 @@ increments need, damaged backups, and objects that conclavectl did not write.")]
         /// Prune only the backups of this cluster (hexadecimal, as shown by `backup list`)
         #[arg(long, value_name = "ID", value_parser = cluster_id)]
         cluster_id: Option<String>,
+        /// Prune every cluster in the location, counting each one's backups separately
+        #[arg(long)]
+        all_clusters: bool,
         /// Show the decision for each backup without deleting anything
         #[arg(long)]
         dry_run: bool,

@@ -30,6 +30,8 @@ use crate::{
 
 /// After a signal, a backup that is fully streamed gets this long to complete.
 const STOP_GRACE: Duration = Duration::from_secs(10);
+/// The default of `backup prune --cluster-id`. The operator sets it, because older images would reject the flag.
+const PRUNE_CLUSTER_ID: &str = "CONCLAVE_PRUNE_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failure> {
     match command {
@@ -81,14 +83,14 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             let place = open("restore", "--from", &from.from, &from.store)?;
             backup_restore::run(globals, &place, (name, &moment), &member, once).await
         }
-        Backup::Prune { args, from, keep, cluster_id, dry_run, verify } => {
+        Backup::Prune { args, from, keep, cluster_id, all_clusters, dry_run, verify } => {
             no_more("prune", &args)?;
             let rules = rules(&keep)?.ok_or_else(|| {
                 Failure::bad_args("backup prune expects --keep-last, --keep-days or both")
                     .hint("Backups that neither rule keeps are deleted. Preview the result with --dry-run.")
             })?;
             let place = open("prune", "--from", &from.from, &from.store)?;
-            prune(&place, rules, cluster_id.as_deref().map_or(Scope::All, Scope::Cluster), dry_run, verify).await
+            prune(&place, rules, cluster_id, all_clusters, dry_run, verify).await
         }
     }
 }
@@ -466,8 +468,35 @@ pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Re
     part.finish()
 }
 
-async fn prune(place: &Place, rules: Rules, scope: Scope<'_>, dry_run: bool, verify: bool) -> Result<(), Failure> {
+fn cluster_id_from_environment() -> Result<Option<String>, Failure> {
+    let Some(value) = std::env::var_os(PRUNE_CLUSTER_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let id = u64::from_str_radix(&value.to_string_lossy(), 16)
+        .map_err(|_| Failure::bad_args(format!("{PRUNE_CLUSTER_ID} must be up to 16 hexadecimal digits")))?;
+    Ok(Some(format!("{id:016x}")))
+}
+
+async fn prune(
+    place: &Place,
+    rules: Rules,
+    cluster_id: Option<String>,
+    all_clusters: bool,
+    dry_run: bool,
+    verify: bool,
+) -> Result<(), Failure> {
+    let cluster_id = if cluster_id.is_some() || all_clusters { cluster_id } else { cluster_id_from_environment()? };
+    let scope = match (cluster_id.as_deref(), all_clusters) {
+        (Some(_), true) => return Err(Failure::bad_args("--cluster-id cannot be combined with --all-clusters")),
+        (Some(id), false) => Scope::Cluster(id),
+        (None, true) => Scope::All,
+        (None, false) => Scope::Current,
+    };
     let plan = decide(place, rules, scope, verify).await?;
+    let skipped = plan.keep.iter().filter(|(_, why)| *why == Kept::OutOfScope).count();
+    if skipped > 0 && matches!(scope, Scope::Current) {
+        eprintln!(
+            "Warning: skipping {skipped} backups that may belong to another cluster; prune them with --cluster-id or --all-clusters"
+        );
+    }
     let mut text = String::new();
     if dry_run {
         let line = |word: &str, name: &Name, why: &str| format!("would {word} {name}: {why}\n");

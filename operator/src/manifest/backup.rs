@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::{
     api::core::v1::{
-        Container, EnvFromSource, PersistentVolumeClaimVolumeSource, Pod, PodSpec, ResourceRequirements,
+        Container, EnvFromSource, EnvVar, PersistentVolumeClaimVolumeSource, Pod, PodSpec, ResourceRequirements,
         SecretEnvSource, SecretVolumeSource, Volume, VolumeMount,
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -147,7 +147,11 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
     let prune = backup.spec.keep.map(|keep| {
         let rules = rules(keep);
         let command: Vec<_> = ["backup", "prune"].into_iter().chain(rules.iter().map(String::as_str)).collect();
-        conclavectl(cluster, PRUNE, &command, &[&to_place(place, "--from", false)], small)
+        // Older images ignore this variable, but would reject --cluster-id.
+        let id = cluster.status.as_ref().and_then(|status| status.cluster_id.clone());
+        let name = "CONCLAVE_PRUNE_CLUSTER_ID".to_owned();
+        let env = id.map(|id| vec![EnvVar { name, value: Some(id), ..EnvVar::default() }]);
+        Container { env, ..conclavectl(cluster, PRUNE, &command, &[&to_place(place, "--from", false)], small) }
     });
     let (first, last) = match prune {
         Some(prune) => (Some(vec![store]), prune),

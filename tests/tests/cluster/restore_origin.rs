@@ -1,4 +1,4 @@
-//! The restore that the operator runs never guesses which cluster is meant, and accepts etcd's snapshots.
+//! The operator's restores and prunes never guess which cluster is meant. Its restores accept etcd's snapshots.
 
 use std::process::Command;
 
@@ -41,6 +41,28 @@ fn an_unattended_restore_needs_a_cluster_id_in_a_shared_location() -> Result<()>
         let restored = backup(&["restore", "--once", &from, &dir, "--cluster-id", id])?;
         ensure!(restored.status.success() && restored.stdout.contains(id.as_str()), "{restored:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn the_operators_prune_spares_other_clusters() -> Result<()> {
+    let (location, manifest) = (tempfile::tempdir()?, tempfile::NamedTempFile::new()?);
+    let (to, from) = (format!("--to={}", location.path().display()), format!("--from={}", location.path().display()));
+    let own = Server::start(Kind::Conclave, &Options::default())?;
+    let other = Server::start(Kind::Conclave, &Options::default())?;
+    for server in [&own, &other, &other, &other, &own] {
+        let endpoint = format!("--endpoints={}", server.client);
+        let created = backup(&["create", &to, &endpoint, &format!("--manifest={}", manifest.path().display())])?;
+        ensure!(created.status.success(), "{created:?}");
+    }
+    let stored: serde_json::Value = serde_json::from_slice(&std::fs::read(manifest.path())?)?;
+    let mut command = Command::new(conclavectl()?);
+    command.args(["backup", "prune", from.as_str(), "--keep-last=1"]);
+    command.env("CONCLAVE_PRUNE_CLUSTER_ID", stored["cluster"].as_str().context("no cluster ID")?);
+    let pruned = run_to_end(command)?;
+    ensure!(pruned.stdout.contains("4 backups kept, 1 deleted"), "{pruned:?}");
+    let pruned = backup(&["prune", &from, "--keep-last=1", "--all-clusters"])?;
+    ensure!(pruned.stdout.contains("2 backups kept, 2 deleted"), "{pruned:?}");
     Ok(())
 }
 

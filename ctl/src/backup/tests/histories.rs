@@ -169,6 +169,19 @@ fn prune_stays_within_its_scope() {
 }
 
 #[test]
+fn a_plain_prune_spares_replaced_and_concurrent_clusters() {
+    let mut location = Location::default();
+    for (lineage, revision) in [("a", 10), ("a", 20), ("b", 30), ("b", 40)] {
+        location.backup(lineage, revision, None);
+    }
+    assert_eq!(location.prune(1, Scope::Current), [10, 20, 40], "b replaced a");
+    location.backup("a", 50, None);
+    location.backup("b", 60, None);
+    assert_eq!(location.prune(1, Scope::Current), [10, 20, 40, 50, 60], "both are being written");
+    assert_eq!(location.prune(1, Scope::All), [50, 60]);
+}
+
+#[test]
 fn pruning_never_lowers_the_latest_point_of_any_history() {
     for seed in 0..300 {
         let (mut rng, mut location) = (ChaCha8Rng::seed_from_u64(seed), Location::default());
