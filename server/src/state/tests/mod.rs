@@ -10,6 +10,7 @@ mod nesting;
 mod overlaps;
 mod pieces;
 mod quotas;
+mod read_costs;
 mod replies;
 mod scripts;
 mod values;
