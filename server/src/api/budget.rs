@@ -144,8 +144,8 @@ impl RequestCharge {
     /// Grows to `bytes`.
     ///
     /// # Errors
-    /// `RequestTooManyRequests`. Clients match its exact text to know that a retry is safe, so only the log names the flag.
-    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Error> {
+    /// `RequestTooManyRequests`. Clients match its exact text to know that a retry is safe, so metadata names the flag.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
         static REJECTED: AtomicU64 = AtomicU64::new(0);
         if bytes <= UNCHARGED_BYTES {
             return Ok(());
@@ -155,7 +155,7 @@ impl RequestCharge {
             if rejected.is_power_of_two() {
                 tracing::warn!(flag, limit, rejected, "memory for requests is exhausted; rejecting large requests");
             }
-            return Err(Error::RequestTooManyRequests);
+            return Err(Status::from(Error::RequestTooManyRequests).with_limit(flag, limit));
         }
         self.pending.set(self.charge.bytes());
         Ok(())

@@ -200,6 +200,7 @@ impl Api {
             Method::DeleteRange => kv::delete_range(self, message, metadata).await.map(Reply::from),
             Method::Txn => kv::txn(self, message, metadata).await.map(Reply::Whole),
             Method::LeaseTimeToLive => Box::pin(lease::time_to_live(self, message, metadata)).await.map(Reply::Whole),
+            Method::LeaseLeases => Box::pin(lease::leases(self, message, metadata)).await.map(Reply::Whole),
             // Boxed, so that the calls that come all the time are not as large as the largest of the others.
             rare => Box::pin(self.rare(rare, message, metadata)).await.map(Reply::from),
         }
@@ -210,7 +211,6 @@ impl Api {
             Method::Compact => kv::compact(self, message, metadata).await,
             Method::LeaseGrant => lease::grant(self, message, metadata).await,
             Method::LeaseRevoke => lease::revoke(self, message, metadata).await,
-            Method::LeaseLeases => lease::leases(self, message, metadata).await,
             Method::Status => maintenance::status(self, message),
             Method::Alarm => alarm::alarm(self, message, metadata).await,
             Method::Defragment => maintenance::defragment(self, message).await,

@@ -155,11 +155,9 @@ fn with_keys(
     Ok(Framed::from(reply).with(Some(charge)))
 }
 
-pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
     let _: pb::LeaseLeasesRequest = frame::decode(message)?;
     let caller = api.permit(&metadata, &Request::AnyUser).await?;
-    // Only the leader knows which runs out first; etcd's followers list them in no order.
-    let by_time = api.handle.leases_by_time().unwrap_or_default();
     let view = api.handle.linearizable().await?;
     if view.guarded {
         let view = Arc::clone(&view);
@@ -167,13 +165,19 @@ pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
         let judged = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
         api.readers.run(judged).await??;
     }
-    let there = move || in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
-    let ids = api.readers.run(there).await?;
-    let response = pb::LeaseLeasesResponse {
-        header: Some(api.current_header()),
-        leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
-    };
-    Ok(frame::encode(&response))
+    let (handle, header) = (api.handle.clone(), Some(api.current_header()));
+    // All lists are made on the reader thread, so that a waiting call holds none.
+    api.build(0, move |memory| {
+        // Only the leader knows which expires first; etcd's followers list them in no order.
+        let by_time = handle.leases_by_time().unwrap_or_default();
+        let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
+        let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        let reply = frame::encode(&pb::LeaseLeasesResponse { header, leases });
+        frame::check_length(reply.len())?;
+        let charge = memory.charge(Pool::Replies, reply.len())?;
+        Ok(Framed::from(reply).with(Some(charge)))
+    })
+    .await
 }
 
 /// Those that are there, which the view says: the leader's clock hears of each grant and revocation a moment after whoever reads

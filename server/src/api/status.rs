@@ -8,23 +8,38 @@ use crate::error::{Code, Error};
 
 pub(super) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub(super) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const LIMIT: HeaderName = HeaderName::from_static("conclave-limit");
 
 /// A gRPC status other than OK, or OK with an empty text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub code: Code,
     pub text: Cow<'static, str>,
+    /// `FLAG=VALUE` of the limit that was reached, if the text must stay etcd's. Boxed to keep results small.
+    limit: Option<Box<HeaderValue>>,
 }
 
 impl Status {
     #[must_use]
     pub const fn new(code: Code, text: &'static str) -> Self {
-        Self { code, text: Cow::Borrowed(text) }
+        Self { code, text: Cow::Borrowed(text), limit: None }
     }
 
     #[must_use]
     pub fn with(code: Code, text: String) -> Self {
-        Self { code, text: Cow::Owned(text) }
+        Self { code, text: Cow::Owned(text), limit: None }
+    }
+
+    /// Names the limit that was reached in the response's metadata.
+    pub(super) fn with_limit(self, flag: &str, value: usize) -> Self {
+        Self { limit: Some(Box::new(percent_encode(&format!("{flag}={value}")))), ..self }
+    }
+
+    /// Adds the `conclave-limit` header if this status names a limit.
+    pub fn write_limit(&self, headers: &mut HeaderMap) {
+        if let Some(limit) = self.limit.as_deref() {
+            headers.insert(LIMIT, limit.clone());
+        }
     }
 
     /// How a call ended, by the headers or trailers of its reply; nothing if it succeeded, or they do not say.
@@ -33,7 +48,8 @@ impl Status {
         let said = headers.get(GRPC_STATUS)?;
         let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *said)?;
         let text = percent_decode(headers.get(GRPC_MESSAGE).map_or(b"", HeaderValue::as_bytes));
-        (code != Code::Ok).then(|| Self::with(code, text))
+        let limit = headers.get(LIMIT).cloned().map(Box::new);
+        (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text) })
     }
 
     /// What a service that is part of the wire contract but not built yet answers.
@@ -55,6 +71,7 @@ impl Status {
         if !self.text.is_empty() {
             headers.insert(GRPC_MESSAGE, percent_encode(&self.text));
         }
+        self.write_limit(headers);
     }
 }
 

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     error::{Code, Error},
-    memory::Pool,
+    memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
     mutants::{self, Mutant},
     mvcc::KeyRange,
     state::Request,
@@ -162,10 +162,14 @@ async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, asked: Ask
         Asked::Create { watch, also, keys_only } => {
             let first = WatchRange { key: watch.key.clone(), range_end: watch.range_end.clone() };
             let ranges: Vec<_> = [first].into_iter().chain(also).collect();
-            match refusal(api, metadata, watch.start_revision, &ranges).await {
-                Some(reason) => stream.send(Input::Refuse { stream: id, reason }),
-                None => stream.send(Input::Create { stream: id, create: parse(&watch, ranges, keys_only) }),
-            }
+            let admitted = match refusal(api, metadata, watch.start_revision, &ranges).await {
+                Some(reason) => Err(reason),
+                None => charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned()),
+            };
+            stream.send(match admitted {
+                Ok(charge) => Input::Create { stream: id, create: parse(&watch, ranges, keys_only, charge.as_ref()) },
+                Err(reason) => Input::Refuse { stream: id, reason },
+            })
         }
         Asked::Cancel(watch_id) => stream.send(Input::Cancel { stream: id, watch_id }),
         Asked::Progress => stream.send(Input::Progress { stream: id }),
@@ -175,9 +179,9 @@ async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, asked: Ask
 
 /// Why the client may not watch this, in the words of etcd's clients. The ranges are judged as the client sent them.
 async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
-    // Of two mistakes etcd names this one, and the hub knows how.
+    // Of two mistakes etcd names this one.
     if start_revision < 0 {
-        return None;
+        return Some(Error::Compacted.text().to_owned());
     }
     if ranges.len() > MAX_RANGES {
         return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
@@ -198,15 +202,36 @@ fn from(key: &Bytes) -> &[u8] {
     if key.is_empty() { &[0] } else { key }
 }
 
-/// Copies a short key, so that a watcher does not pin the buffer of its request. A long key keeps its request's charge.
-fn detach(key: Bytes) -> Bytes {
-    if key.len() <= 256 { Bytes::copy_from_slice(&key) } else { key }
+/// Charges a watcher with long or many keys. It may live for days, so it must not take the reserve for small charges.
+fn charge_ranges(budget: &Budget, ranges: &[WatchRange]) -> Result<Option<Arc<Charge>>, Exhausted> {
+    /// The hub's bookkeeping for one range.
+    const RANGE_BYTES: usize = 256;
+    let bytes: usize = ranges.iter().map(|range| RANGE_BYTES + range.key.len() + range.range_end.len()).sum();
+    if bytes <= UNCHARGED_BYTES {
+        return Ok(None);
+    }
+    budget.check(Pool::Watches, bytes)?;
+    Ok(Some(Arc::new(budget.charge(Pool::Watches, bytes)?)))
 }
 
-fn parse(create: &pb::WatchCreateRequest, ranges: Vec<WatchRange>, keys_only: bool) -> Create {
+/// Copies a key, so that a watcher holds its own charge, and neither the buffer nor the charge of its request.
+fn detach(key: &[u8], charge: Option<&Arc<Charge>>) -> Bytes {
+    let key = Bytes::copy_from_slice(key);
+    match charge {
+        Some(charge) => memory::attach(key, Arc::clone(charge)),
+        None => key,
+    }
+}
+
+fn parse(
+    create: &pb::WatchCreateRequest,
+    ranges: Vec<WatchRange>,
+    keys_only: bool,
+    charge: Option<&Arc<Charge>>,
+) -> Create {
     let parsed = |range: WatchRange| {
         let key = if range.key.is_empty() { Bytes::from_static(&[0]) } else { range.key };
-        KeyRange::parse(&detach(key), &detach(range.range_end))
+        KeyRange::parse(&detach(&key, charge), &detach(&range.range_end, charge))
     };
     let filtered = |filter: FilterType| create.filters.contains(&(filter as i32));
     Create {

@@ -213,6 +213,7 @@ fn reply(status: StatusCode, body: Body) -> Response<Body> {
 /// A status in JSON, with the HTTP status that goes with it.
 fn refuse(status: &Status, streamed: bool) -> Response<Body> {
     let mut response = reply(http_status(status.code), Body::whole(json::refusal(status, streamed)));
+    status.write_limit(response.headers_mut());
     if status.code == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(&status.text)
     {

@@ -546,6 +546,8 @@ async fn requests_that_do_not_end() -> Result<()> {
     let refused = async || client.clone().kv.put(large()).await.err().context("it was taken");
     let refused = eventually("refusal", refused).await?;
     ensure!(refused.message() == "etcdserver: too many requests", "{refused:?}");
+    let limit = refused.metadata().get("conclave-limit").context("no limit is named")?;
+    assert_eq!(limit.to_str()?, "--max-incomplete-bytes=3000000");
     regular.goes_on()?;
     drop(silent);
     eventually("room", async || Ok(client.clone().kv.put(large()).await?)).await?;

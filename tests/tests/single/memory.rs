@@ -131,6 +131,30 @@ async fn a_revision_larger_than_the_budget_reaches_its_watchers_whole() -> Resul
     Ok(())
 }
 
+#[tokio::test]
+async fn watchers_with_long_keys_leave_the_memory_for_requests_free() -> Result<()> {
+    let flag = "--max-client-memory-bytes=8000000";
+    let (_server, mut client) = member(&[flag], 0, 0).await?;
+    let (requests, mut responses) = client.watch_stream();
+    let mut ask = async |request: RequestUnion| -> Result<pb::WatchResponse> {
+        requests.send(pb::WatchRequest { request_union: Some(request) }).await?;
+        responses.message().await?.context("a response")
+    };
+    let create = |n: u8| {
+        let key = vec![n; 1_000_000].into();
+        RequestUnion::CreateRequest(pb::WatchCreateRequest { key, watch_id: n.into(), ..Default::default() })
+    };
+    for n in 1..=3 {
+        ensure!(!ask(create(n)).await?.canceled);
+    }
+    let refused = ask(create(4)).await?;
+    ensure!(refused.canceled && refused.cancel_reason.contains(flag), "{refused:?}");
+    client.kv.put(put(0, 1_000_000)).await?;
+    ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await?;
+    ensure!(!ask(create(4)).await?.canceled, "a cancelled watcher keeps its memory");
+    Ok(())
+}
+
 /// Opens 200 connections that list everything in various ways and read nothing, and uses the member meanwhile.
 async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys: usize, bytes: usize) -> Result<()> {
     let stall = |n| match n % 5 {
