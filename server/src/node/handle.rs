@@ -60,6 +60,9 @@ const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
 /// How long requests wait for a new cluster to agree on its feature level.
 const FIRST_LEVEL_WAIT_MS: u64 = 1_500;
 
+/// Lets the driver discard a proposal that found no leader, which is a definite failure, before its handler times out.
+const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
+
 /// What a request id, terms and clock add to a command at most, with room to spare.
 const HEADER_BYTES: usize = 128;
 
@@ -221,7 +224,7 @@ impl Handle {
         }
         encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
         let began_ms = shared.coarse_ms();
-        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms(), |ticket| {
+        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |ticket| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = ticket.0;
             Bytes::from(entry.encode_to_vec())

@@ -1,6 +1,7 @@
-//! What a client is told whose proposal was not answered in time. Nobody knows whether it will be executed, unless nobody
-//! was there to take it; what is told is why, as far as this member can see, and as etcd would say it
-//! (`parseProposeCtxErr` in its server).
+//! Chooses the error for a proposal that timed out, as etcd's `parseProposeCtxErr` does.
+//!
+//! The outcome is always unknown here. Even without a leader the proposal may still be parked, and commit after the next
+//! election. Only the driver, which discards parked proposals, may return `ContextDeadlineExceeded`.
 
 use crate::error::Error;
 
@@ -16,10 +17,6 @@ pub(super) struct LeaderTimes {
 }
 
 pub(super) fn why_late(began_ms: u64, election_ms: u64, times: LeaderTimes) -> Error {
-    if times.lost_ms.is_some_and(|lost_ms| lost_ms <= began_ms) {
-        // It waited for a leader all the time: nothing was proposed. etcd's raft blocks then, until the time is over.
-        return Error::ContextDeadlineExceeded;
-    }
     // A leader that was elected while the client waited was preceded by one that failed, two election timeouts before at
     // most.
     let by_failure = |elected_ms: u64| began_ms < elected_ms && began_ms > elected_ms.saturating_sub(2 * election_ms);
@@ -43,9 +40,9 @@ mod tests {
         };
         // All is well, but there was no answer.
         assert_eq!(why(Some(500), None, Some(600)), Error::Timeout);
-        // No leader since before; there never was one.
-        assert_eq!(why(Some(500), Some(9_999), Some(600)), Error::ContextDeadlineExceeded);
-        assert_eq!(why(None, Some(0), None), Error::ContextDeadlineExceeded);
+        // Without a leader, the proposal may still be parked.
+        assert_eq!(why(Some(500), Some(9_999), Some(600)), Error::Timeout);
+        assert_eq!(why(None, Some(0), None), Error::Timeout);
         // The leader was lost while the client waited, and there is no other.
         assert_eq!(why(Some(500), Some(10_001), None), Error::Timeout);
         // Another leader was elected within two election timeouts.
