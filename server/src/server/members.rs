@@ -269,7 +269,7 @@ fn urls(urls: &[Endpoint]) -> Vec<String> {
 
 /// With etcd's flags the initial cluster names the others; with ours they are given.
 fn whom_to_ask(config: &Config) -> Result<Vec<String>, Failure> {
-    let asked = match &config.mode {
+    let asked: Vec<_> = match &config.mode {
         Mode::Join(given) => given.iter().map(Endpoint::to_string).collect(),
         _ => {
             let initial = config.initial_cluster.as_ref().map_err(|why| Failure::from(why.clone()))?;
