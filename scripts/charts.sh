@@ -144,7 +144,7 @@ omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave
 omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop
 omits '^  name: "conclave-operator"' con conclave-operator
 
-# Both charts work as dependencies, and each alias gets its own cluster.
+# Both charts work as dependencies. An alias never renames a cluster, and two clusters cannot share a name.
 mkdir "$work/shop"
 cp -r charts "$work/shop"
 cat >"$work/shop/Chart.yaml" <<'Y'
@@ -156,8 +156,10 @@ dependencies:
   - {name: conclave-cluster, version: "*", alias: locks, condition: locks.enabled}
   - {name: conclave-cluster, version: "*", alias: config}
 Y
-"$helm" template shop "$work/shop" --set conclave-operator.enabled=true,locks.enabled=true >"$work/log"
-for name in shop-locks shop-config; do
+"$helm" template shop "$work/shop" --set conclave-operator.enabled=true,locks.enabled=true,locks.fullnameOverride=shop-locks >"$work/log"
+for name in shop-locks shop; do
   grep -qx "  name: \"$name\"" "$work/log" || fail "no cluster $name in a parent chart"
 done
+if "$helm" template shop "$work/shop" >"$work/log" 2>&1; then fail "two clusters share a name"; fi
+grep -qF "both name their cluster shop" "$work/log" || fail "$(cat "$work/log")"
 echo "step passed: charts"

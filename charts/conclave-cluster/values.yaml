@@ -114,7 +114,7 @@ networkPolicy:
 
 ## @section Names
 
-## @param fullnameOverride Name of the cluster. Defaults to the release name, or RELEASE-ALIAS for an aliased dependency
+## @param fullnameOverride Name of the cluster. Defaults to the release name
 fullnameOverride: ""
 ## @param commonLabels Labels for all objects of this release
 commonLabels: {}

@@ -1,17 +1,6 @@
 {{- define "conclave-cluster.name" -}}
-{{- $name := .Release.Name }}
-{{- if .Values.fullnameOverride }}
-{{- $name = .Values.fullnameOverride }}
-{{- else if and (not .Chart.IsRoot) (ne .Chart.Name "conclave-cluster") }}
-{{- /* An aliased dependency appends its alias, unless it is already installed under the name of the release. */}}
-{{- $installed := dict }}
-{{- if .Capabilities.APIVersions.Has "conclave.dev/v1alpha1" }}
-{{- $installed = lookup "conclave.dev/v1alpha1" "ConclaveCluster" .Release.Namespace $name }}
-{{- end }}
-{{- if not (regexMatch (printf "^%s-[0-9]+[.]" .Chart.Name) (dig "metadata" "labels" "helm.sh/chart" "" $installed)) }}
-{{- $name = printf "%s-%s" $name (lower .Chart.Name | replace "_" "-") }}
-{{- end }}
-{{- end }}
+{{- /* This default must never change: another name is another, empty cluster. */}}
+{{- $name := default .Release.Name .Values.fullnameOverride }}
 {{- if gt (len $name) 40 }}
 {{- fail (printf "the name %s is longer than 40 characters; set fullnameOverride" $name) }}
 {{- end }}

@@ -1,10 +1,17 @@
 {{- if eq (mod .Values.replicas 2) 0 }}
 {{- fail (printf "replicas is %v and must be odd: an even number tolerates no more failures" .Values.replicas) }}
 {{- end }}
+{{- /* All charts of a release share .Release, so it can record the names that other aliases have taken. */}}
+{{- $name := include "conclave-cluster.name" . }}
+{{- $claim := printf "conclave-cluster/%s" $name }}
+{{- if hasKey .Release $claim }}
+{{- fail (printf "the dependencies %s and %s both name their cluster %s; set fullnameOverride for the new one" (get .Release $claim) .Chart.Name $name) }}
+{{- end }}
+{{- $_ := set .Release $claim .Chart.Name }}
 apiVersion: conclave.dev/v1alpha1
 kind: ConclaveCluster
 metadata:
-  name: {{ include "conclave-cluster.name" . | quote }}
+  name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "conclave-cluster.labels" . | nindent 4 }}
   {{- with .Values.annotations }}
