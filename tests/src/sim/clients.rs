@@ -241,7 +241,11 @@ impl World {
     fn write(&mut self, by: Asker, member: usize, mut write: Write) {
         write.attempts += 1;
         self.note(format_args!("{by} asks m{}: {}", member + 1, show(&write)));
-        write.caller = self.caller(by, member);
+        // An idempotency key belongs to one user, so a retry may have a new token but keeps its user.
+        write.caller = match (write.caller.take(), self.caller(by, member)) {
+            (Some(first), Some(token)) => Some(Caller { user: first.user, ..token }),
+            (_, token) => token,
+        };
         self.submit(Pending { by, member, asked: Asked::Write(write) });
     }
 
