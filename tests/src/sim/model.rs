@@ -362,6 +362,9 @@ impl Model {
         } else {
             kvs.len()
         });
+        if range.keys_only {
+            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        }
         pb::RangeResponse { header: self.header(), kvs, more, count }
     }
 

@@ -159,6 +159,8 @@ impl World {
         let machine = &mut self.machines[place];
         let prepared = machine.prepared.take().expect("start-up is in progress");
         let log = prepared.opened_log().expect("recovery is complete").clone();
+        // The member counts whole milliseconds from this instant. Align them with those that the judge reads.
+        machine.probe.lock().clock_us = machine.local_ms(self.schedule.now_us()) * 1_000;
         let member = match prepared.assemble() {
             Ok((replica, _)) => Member::new(replica),
             Err(error) => return self.start_failed(place, &error),
