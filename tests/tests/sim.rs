@@ -47,13 +47,17 @@ fn a_cluster_comes_back_when_all_lose_their_last_batch() {
     assert!(all.acknowledged > 1_000, "{} writes were acknowledged", all.acknowledged);
 }
 
-/// Runs a few seeds with only the faults that `enable` turns on.
+/// Runs one seed with only the faults that `enable` turns on.
+fn seed_with_faults(seed: u64, members: usize, enable: fn(Options) -> Options) -> Counts {
+    let quiet = World::new(seed, Some(members), false).options().healed();
+    let options = Options { calm_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
+    World::of(seed, enable(options), false).run(RUN_MS).0
+}
+
 fn with_faults(members: usize, enable: fn(Options) -> Options) -> Counts {
     let mut all = Counts::default();
     for seed in 1..=4 {
-        let quiet = World::new(seed, Some(members), false).options().healed();
-        let options = Options { calm_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
-        all.add(&World::of(seed, enable(options), false).run(RUN_MS).0);
+        all.add(&seed_with_faults(seed, members, enable));
     }
     print!("{}", all.report());
     all
@@ -69,8 +73,10 @@ fn members_restart_with_long_unapplied_logs_while_clients_read() {
 #[test]
 fn an_emptied_member_with_its_original_flags_is_rejected() {
     assert!(with_faults(3, |quiet| Options { wipes: true, ..quiet }).emptied_refused > 0);
-    let grown = with_faults(1, |quiet| Options { wipes: true, changes: true, calm_ms: 100, ..quiet });
-    assert!(grown.emptied_founders_rejected > 0);
+    // Only some seeds grow the cluster and then empty the first member's disk before any other. Every run must be clean.
+    let grown =
+        |seed: u64| seed_with_faults(seed, 1, |quiet| Options { wipes: true, changes: true, calm_ms: 100, ..quiet });
+    assert!((1..=60).any(|seed| grown(seed).emptied_founders_rejected > 0));
 }
 
 #[test]

@@ -363,7 +363,8 @@ impl Model {
             kvs.len()
         });
         if range.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+            // etcd 3.7 omits the lease too.
+            kvs.iter_mut().for_each(|kv| (kv.value, kv.lease) = (Bytes::new(), 0));
         }
         pb::RangeResponse { header: self.header(), kvs, more, count }
     }

@@ -109,14 +109,22 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })?;
         and_then(history, [Seen::Standing(member, standing), Seen::Logged(member, own)])
     }),
-    ("R3", "an entry differs on one member", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Logged(_, slots) => {
-                slots[0].digest ^= 1;
-                true
+    ("R3", "an entry differs on one member", |mut history| {
+        // The cluster may have shrunk to one member by the end, so use an entry that two members logged in succession.
+        let mut previous: Option<(MemberId, Slot)> = None;
+        let mut bent = false;
+        for seen in &mut history {
+            match seen {
+                Seen::Started(_) => previous = None,
+                Seen::Logged(member, slots) if !bent => {
+                    bent = previous.is_some_and(|(other, slot)| other != *member && slot == slots[0]);
+                    previous = Some((*member, slots[0]));
+                    slots[0].digest ^= u32::from(bent);
+                }
+                _ => {}
             }
-            _ => false,
-        })
+        }
+        bent.then_some(history)
     }),
     ("R3", "an entry is left out of a log", |history| {
         at_last(history, |seen| match seen {
@@ -581,17 +589,18 @@ fn true_histories_are_accepted_and_bent_ones_are_not() {
     for history in &histories {
         assert_eq!(verdict(Judge::new(), history), Ok(()), "a history as it was");
     }
-    let mut refused = 0;
+    let (mut refused, mut problems) = (0, Vec::<String>::new());
     for (family, what, bend) in
         RAFT.iter().chain(KEYS).chain(watches::BENDS).chain(CLUSTERS).chain(LOCKS).chain(users::BENDS)
     {
         let bent: Vec<_> = histories.iter().filter_map(|history| bend(history.clone())).collect();
-        assert!(!bent.is_empty(), "{family}: no history can be bent so that {what}");
+        problems.extend(bent.is_empty().then(|| format!("{family}: no history can be bent so that {what}")));
         for history in &bent {
             let verdict = verdict(Judge::of(&format!("{family} ")), history);
-            assert!(verdict.is_err(), "{family} accepts that {what}");
+            problems.extend(verdict.is_ok().then(|| format!("{family} accepts that {what}")));
             refused += 1;
         }
     }
+    assert!(problems.is_empty(), "{problems:#?}");
     println!("{refused} bent histories refused, {} accepted as they were", histories.len());
 }
