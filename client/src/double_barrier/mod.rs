@@ -32,7 +32,7 @@ pub struct DoubleBarrier {
 /// Takes part in a round. Dropped, it leaves without waiting for the others.
 #[must_use = "who drops this has left"]
 pub struct Entered {
-    place: Address,
+    place: MemberKey,
     all: Cache,
 }
 
@@ -51,7 +51,7 @@ impl DoubleBarrier {
     /// [`Error::SessionLost`], also if somebody else deleted its key; what any call may come to.
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
-        let place = Address::take(&self.session, &self.name).await?;
+        let place = MemberKey::take(&self.session, &self.name).await?;
         let all = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
         loop {
             let step = all.until(|all| Round::of(&self.name, all).enter(&place.id, self.members));
@@ -96,14 +96,14 @@ impl Entered {
 }
 
 /// A key that stands for a member, until it is given back or the session ends.
-struct Address {
+struct MemberKey {
     session: Session,
     name: String,
     id: String,
     is_taken: bool,
 }
 
-impl Address {
+impl MemberKey {
     async fn take(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
         // From here on there may be a key to give back, whatever happens.
@@ -130,7 +130,7 @@ impl Address {
     }
 }
 
-impl Drop for Address {
+impl Drop for MemberKey {
     fn drop(&mut self) {
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
