@@ -224,9 +224,10 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         tokio::task::spawn_local(Rc::clone(&proxy).register());
         let (stop, over) = watch::channel(false);
         let mut doors = tokio::task::JoinSet::new();
-        for listener in listeners {
+        // Only the first listener serves gRPC: the metrics listener may lack its client certificate check.
+        for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
             let proxy = Rc::clone(&proxy);
-            let answer = move || responder(&proxy);
+            let answer = move || responder(&proxy, serves_grpc);
             doors.spawn_local(serve_here(listener, settings(flags), Arc::clone(&places), over.clone(), answer));
         }
         tracing::info!(address = flags.listen_addr, "started gRPC proxy");
@@ -246,11 +247,11 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
 type Answer = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
 /// What answers the requests of one connection.
-fn responder(proxy: &Rc<Proxy>) -> impl Fn(Request<Incoming>) -> Answer + Unpin + use<> {
+fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> Answer + Unpin + use<> {
     let (proxy, seen) = (Rc::clone(proxy), Seen::default());
     move |request| {
         let proxy = Rc::clone(&proxy);
-        if for_grpc(&request) {
+        if serves_grpc && for_grpc(&request) {
             return Box::pin(proxy.call(request, seen.clone()));
         }
         Box::pin(async move { proxy.page(request.method(), request.uri().path()).await })

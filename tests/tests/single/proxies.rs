@@ -45,6 +45,21 @@ fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Re
     Ok(Between { process, address, _program: program })
 }
 
+#[tokio::test]
+async fn the_metrics_listener_does_not_serve_grpc() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let (metrics, _) = free_ports()?;
+    let flag = format!("--metrics-addr=http://{metrics}");
+    let proxy = start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[&flag])?;
+    ensure!(get(metrics, "/proxy/metrics")?.1.contains("etcd_grpc_proxy"));
+    for (address, served) in [(proxy.address, true), (metrics, false)] {
+        let mut client = Client::connect(&format!("http://{address}")).await?;
+        let result = client.kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await;
+        ensure!(result.is_ok() == served, "{address}: {result:?}");
+    }
+    Ok(())
+}
+
 #[test]
 fn etcdctl_notices_nothing() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {
