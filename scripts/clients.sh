@@ -36,7 +36,7 @@ case ${1:-} in
     "$go" -C clients/go build -trimpath -o "$out/go-holder" ./examples/holder
     "$go" -C clients/go test -trimpath -vet=off -c -o "$out/go-tests"
     # From a copy, because setuptools writes into the source directory.
-    cp -rT clients/python "$out/source"
+    cp -RT clients/python "$out/source"
     pip_install --no-compile --no-warn-conflicts --target "$out/python" "$out/source"
     ;;
   *)

@@ -456,6 +456,8 @@ Error: /home/alice/.config/conclavectl/config.toml, line 9: unknown field `passw
 
 ```
 $ conclavectl man ~/.local/share/man/man1 && man conclavectl-lock
+```
+
 ## What is wrong, and how well it goes
 
 These ask any etcd cluster too. `-w json` gives programs the same (not of `check`).
