@@ -1,8 +1,8 @@
-//! Outcomes that a client may be told, and the one table from each to its gRPC code and etcd's exact text.
+//! Client-visible errors, with their gRPC codes and messages.
 //!
-//! Clients match code *and* text, so both are etcd 3.7's to the letter (its `rpctypes/error.go` and the quirks of its
-//! `togRPCError`). Outcomes are deterministic: apply returns them on every member alike. What stops this member is not
-//! here (see [`crate::engine`]), nor what the world does to a connection.
+//! Clients match on both code *and* text, so both are exactly etcd 3.7's (`rpctypes/error.go` and the quirks of
+//! `togRPCError`). Apply returns the same error on every member. Fatal errors (see [`crate::engine`]) and connection
+//! errors are defined elsewhere.
 
 /// gRPC status codes, by their numbers on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,23 +52,23 @@ impl Code {
 
 macro_rules! errors {
     ($($name:ident => $code:ident, $text:literal;)*) => {
-        /// An outcome other than success.
+        /// An error returned to a client.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
         pub enum Error {
             $(#[error($text)] $name,)*
         }
 
         impl Error {
-            /// Every outcome, in the table's order.
+            /// All errors, in table order.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The gRPC code that goes with it.
+            /// Returns the gRPC code.
             #[must_use]
             pub fn code(self) -> Code {
                 match self { $(Self::$name => Code::$code,)* }
             }
 
-            /// The text that goes with it.
+            /// Returns the error message.
             #[must_use]
             pub fn text(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }

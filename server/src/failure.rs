@@ -1,8 +1,7 @@
-//! How the process ends when its member cannot go on: an exit code for whoever starts it, one word for machines, a text for
-//! people that says what to do.
+//! Reports a fatal error with an exit code, a machine-readable cause and a message that includes the remedy.
 //!
-//! All of it is one line of JSON on standard error, and the same in the termination log, whoever stops the process: the start
-//! that refuses, or a thread that met a disk that fails. The log may go elsewhere, or be filtered.
+//! The report is one JSON line on standard error and in the termination log, because the normal log may be redirected
+//! or filtered. Start-up errors and later disk failures both use it.
 
 use std::{
     fs::OpenOptions,
@@ -18,7 +17,7 @@ const MAX_TERMINATION_LOG: usize = 4096;
 
 static TERMINATION_LOG: OnceLock<PathBuf> = OnceLock::new();
 
-/// Why the process ends. `cause`: the word for machines; those that a disk has are [`Failure::of_disk`]'s.
+/// A fatal error. `cause` is machine-readable; [`Failure::of_disk`] sets it for disk errors.
 #[derive(Debug)]
 pub struct Failure {
     pub code: i32,
@@ -26,26 +25,26 @@ pub struct Failure {
     pub text: String,
 }
 
-/// Where [`Failure::tell`] writes besides standard error. The first one counts. The file is never made: in a container it is
-/// there, elsewhere nobody would look for it.
+/// Sets the termination log for [`Failure::tell`]. Only the first call has an effect. The file is never created: a
+/// container provides it, and it is of no use elsewhere.
 pub fn tell_in(termination_log: PathBuf) {
     let _ = TERMINATION_LOG.set(termination_log);
 }
 
-/// Whether a file operation failed because the disk, or what this user may take of it, is used up.
+/// Returns whether the error means a full disk or an exhausted disk quota.
 #[must_use]
 pub fn is_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl Failure {
-    /// What a failed file operation means: there was no room, or the disk does not work.
+    /// Classifies a file error as a full or failed disk.
     #[must_use]
     pub fn of_disk(code: i32, kind: io::ErrorKind, text: String) -> Self {
         Self { code, cause: if is_full(kind) { "disk-full" } else { "disk-failed" }, text }
     }
 
-    /// Tells people and machines.
+    /// Reports the failure to the log, standard error and the termination log.
     pub fn tell(&self) {
         tracing::error!(target: "conclave", error = self.text, cause = self.cause, "cannot go on");
         let line = self.line();
@@ -59,8 +58,8 @@ impl Failure {
         }
     }
 
-    /// Tells, and ends the process at once: an exit with ceremony would run what C++ libraries have for it, under threads
-    /// that still use them. What was promised is on disk, and what is not on disk was not promised.
+    /// Reports the failure and exits immediately. A normal exit would run C++ exit handlers while threads still use
+    /// those libraries. All acknowledged writes are already on disk.
     pub fn stop(&self) -> ! {
         self.tell();
         signal_hook::low_level::exit(self.code)
@@ -69,7 +68,7 @@ impl Failure {
     fn line(&self) -> String {
         let line = |message: &str| json!({ "exit": self.code, "cause": self.cause, "message": message }).to_string();
         let whole = line(&self.text);
-        // A line that is cut would be no JSON any more.
+        // Truncating the line would make it invalid JSON.
         if whole.len() <= MAX_TERMINATION_LOG { whole } else { line("see the log") }
     }
 }

@@ -1,15 +1,15 @@
-//! All that reads foreign bytes, as functions of bytes alone. The package `fuzz/` hands them to libFuzzer (`make fuzz`);
-//! the test below gives them what was found before, which is kept in `fuzz/corpus`.
+//! Fuzz targets for all code that parses untrusted bytes. The `fuzz/` package runs them under libFuzzer (`make fuzz`),
+//! and the test below replays `fuzz/corpus`.
 //!
-//! Each function stands in its room, in a file of this name, where it can reach the code that ships without anybody else
-//! seeing more of it. It says what must hold and fails by panicking; checksums that guard against accidents are made good
-//! first where they would hide the rest. All of it exists for tests and under the feature `fuzzing`, which no release has.
+//! Each target is in its module's `fuzzing.rs`, where it can use private items. It panics if a property fails, and
+//! first fixes any checksum that would hide later code paths. Targets are built only for tests and with the `fuzzing`
+//! feature, which releases do not enable.
 
 use crate::{api, auth, config, discovery, engine, etcd_file, gateway, mvcc, node, peer, snapshot, state, tls, watch};
 
 type Target = (&'static str, fn(&[u8]));
 
-/// By name, which is also that of the file with its inputs.
+/// The targets by name, which is also the name of their corpus file.
 pub const TARGETS: &[Target] = &[
     ("archive", snapshot::fuzzing::archive),
     ("certificates", tls::fuzzing::certificates),
@@ -40,7 +40,7 @@ mod tests {
 
     use super::TARGETS;
 
-    /// What once failed must not fail again, and a decoder that changes is shown all that its ancestors have seen.
+    /// Replays the corpus as a regression test.
     #[test]
     fn what_was_found_before() {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");

@@ -1,6 +1,6 @@
-//! What threads wait with for each other where they hand something over. Under the feature `schedules` it is shuttle's, whose tests run
-//! the threads in thousands of orders (`node::tests::schedules`, `watch::tests::schedules`): a wake that is lost in one of them leaves
-//! somebody waiting for ever, and that fails.
+//! Synchronization primitives for hand-offs between threads. With the `schedules` feature they come from shuttle, which
+//! tests thousands of interleavings (`node::tests::schedules`, `watch::tests::schedules`) and reports a lost wake-up as
+//! a deadlock.
 
 #[cfg(feature = "schedules")]
 pub(crate) use shuttle::sync::{Condvar, Mutex, MutexGuard};

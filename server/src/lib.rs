@@ -1,4 +1,5 @@
-//! One member of a Conclave cluster. `ARCHITECTURE.md` is the map of the rooms; each room's `mod.rs` is its door.
+//! One member of a Conclave cluster. See `ARCHITECTURE.md` for an overview, and each module's `mod.rs` for its
+//! interface.
 
 pub mod alarm;
 pub mod api;

@@ -1,11 +1,11 @@
-//! The program `conclave`: one member of a cluster.
+//! The `conclave` binary, which runs one cluster member.
 
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
 
-/// A reply of some hundred KiB is memory that glibc maps and unmaps each time, a page fault for each page of it.
-/// RocksDB goes on with glibc's allocator: its blocks are bounded by the cache, and are freed by other threads.
+/// glibc would map and unmap memory for each response of a few hundred KiB, causing a fault per page. RocksDB still
+/// uses glibc's allocator: its blocks are bounded by the cache and freed by other threads.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -1,42 +1,42 @@
-//! Defects put back on purpose, a changed line each at the function that ships. The simulator must find every one of
-//! them, or a test that is named here: a harness that does not says little when it finds nothing.
+//! Injects deliberate one-line defects into production code, to verify that the tests detect them.
 //!
-//! Without the feature `mutants`, which no release has, [`is`] is a constant `false` and all of this is compiled out. With
-//! it, [`CHOICE`] in the environment names the mutant that a process is.
+//! The simulator, or a test named here, must find each one. Without the `mutants` feature, which no release enables,
+//! [`is`] is a constant `false` and the defects are compiled out. With it, the environment variable [`CHOICE`] selects
+//! the mutant.
 
-/// The variable that names the mutant, as it is called in [`Mutant`].
+/// Environment variable that holds the name of the active [`Mutant`].
 pub const CHOICE: &str = "CONCLAVE_MUTANT";
 
-/// What may be broken. The numbers in comments are etcd's issues of the same defect.
+/// An injectable defect. Bare numbers in the comments are etcd issues about the same defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// The log reports what it has not synced (14370).
+    /// The log acknowledges writes before syncing them (14370).
     AckBeforeFsync,
-    /// The applied index is written in a batch of its own, behind the effects (13766).
+    /// The applied index is written in a separate batch, after the effects (13766).
     AppliedOutsideBatch,
-    /// A vote leaves before the disk remembers it.
+    /// A vote is sent before it is persisted.
     VoteBeforePersist,
-    /// A leader answers reads without asking anybody whether it still leads.
+    /// A leader serves reads without confirming its leadership.
     ReadWithoutQuorum,
-    /// What does not fit the hub's queue is forgotten (17529).
+    /// Changes that overflow the watch hub's queue are lost (17529).
     EventLost,
-    /// A log that ends before its mark is taken as it is.
+    /// A log that ends before its sync watermark is accepted.
     TrustShortLog,
-    /// A log that is broken below its mark is cut there.
+    /// A log that is corrupt below its sync watermark is truncated there.
     CutAtRot,
-    /// A forwarded proposal that comes twice executes twice.
+    /// A duplicated forwarded proposal executes twice.
     DuplicateForward,
-    /// A part of an archive is taken for the whole.
+    /// A partial snapshot is accepted as complete.
     HalfArchive,
-    /// Leases that run out on the clock of a leader that was deposed end under the next one. Two fences stand behind each
-    /// other, and either alone is enough: the driver proposes expiries only as a leader, and apply takes them only in the
-    /// term of their proposer. So this takes both away.
+    /// Leases that expire on a deposed leader's clock are revoked under the next leader. Removes both guards, since
+    /// either suffices: the driver proposes expiries only as leader, and apply accepts them only in the proposer's
+    /// term.
     StaleExpiry,
-    /// An expiry hits whatever lease has the id now.
+    /// An expiry revokes a later lease with the same ID.
     ExpiryOfAnother,
-    /// A member that lost its disk is let in like any other.
+    /// A member that lost its disk is admitted.
     EmptiedComesBack,
-    /// A member whose log rotted begins it anew behind what it has applied, and asks nobody.
+    /// A member with a corrupt log restarts it after its applied index, without contacting the leader.
     RecoversAlone,
     /// The apply loop answers a request with the result of one that had the same ticket before a restart.
     ReplyFromEarlierBoot,
@@ -65,62 +65,60 @@ pub enum Mutant {
     TransferToStopped,
     /// A learner is added as a voter.
     LearnerVotes,
-    /// Raft takes the next change while the one before it is not in force.
+    /// Raft accepts a membership change before the previous one takes effect.
     TwoChanges,
-    /// Raft takes a change before it knows that an entry of the leader's term is committed (the defect of 2015 in Raft's
+    /// Raft accepts a membership change before an entry of the leader's term commits (the 2015 bug in Raft's
     /// single-server changes).
     ChangeBeforeOwnTerm,
-    /// Whoever was removed is let in like any other.
+    /// A removed member is admitted.
     RemovedIsLetIn,
-    /// An id that left may be given to a new member. Then raft-rs takes a late word of the one for the other's, which it does
-    /// to this day (tikv/raft-rs 571).
+    /// A removed ID can be reused. raft-rs then attributes a delayed message from the old member to the new one
+    /// (tikv/raft-rs 571).
     IdComesBack,
-    /// A state that another member sends leaves out who was removed.
+    /// A snapshot from another member omits the removed members.
     ArchiveForgetsRemoved,
-    /// A renewal leaves in the log what was noted of the lease before.
+    /// A renewal does not clear the lease's checkpoint.
     NoteStays,
-    /// A member that starts forgets that an alarm stands.
+    /// A restart loses active alarms.
     AlarmForgotten,
-    /// A round for readers that is begun anew goes by the name of the one before, and takes the answer to that for its own
-    /// (20418).
+    /// A restarted ReadIndex round reuses the previous round's ID and accepts its response (20418).
     RoundNamedAgain,
-    /// Raft-rs counts the copies of an entry of an earlier term (Raft paper, 5.4.2).
+    /// raft-rs commits an entry of an earlier term by counting its replicas (Raft paper, 5.4.2).
     OldTermCommits,
     /// Raft-rs votes for a candidate whose log is older (openraft 0.10.0-alpha.2).
     OlderLogWins,
-    /// Raft-rs takes another member's state, and goes on with the membership that it had (databendlabs/openraft 1808).
+    /// raft-rs installs a snapshot but keeps its old membership (databendlabs/openraft 1808).
     MembershipStays,
-    /// A vote is written down before the term that it was given in.
+    /// A vote is persisted before its term.
     VoteApart,
-    /// A sync that failed is made again, and believed: the kernel has dropped what it could not write, and has nothing
-    /// left to fail with.
+    /// A failed sync is retried and trusted. The retry succeeds because the kernel has dropped the unwritten pages.
     SyncedAgain,
-    /// Progress is told of a stream whose watchers lag (15220).
+    /// A progress notification is sent on a stream whose watchers lag (15220).
     ProgressAhead,
-    /// When a state was put in that another member sent, watchers are told again what they were told last (15271).
+    /// After a snapshot install, watchers receive their last events again (15271).
     WatchGoesBack,
-    /// A piece of history that several watchers share is told to each from its beginning (17247).
+    /// Watchers that share a chunk of history each receive it from its start (17247).
     EventTwice,
     /// A watch that begins at a revision which this member has not reached begins at the next one (20221).
     FutureIsNow,
-    /// A compaction takes the changes of its own revision along, which a watch may begin with (18089, 19179).
+    /// A compaction deletes the changes of its own revision, at which a watch may start (18089, 19179).
     DeleteLost,
-    /// History goes below a compaction that a crash may take back: members that stand at one revision have other hashes,
-    /// or none (14685).
+    /// History is dropped before its compaction is durable. After a crash, members at the same revision return
+    /// different hashes, or none (14685).
     HistoryGoesEarly,
-    /// The log goes up to what is applied, and a crash takes the store back to what was flushed: the revision is back
-    /// where it was before (17780).
+    /// The log is truncated to the applied index instead of the flushed one, so a crash rolls the revision back
+    /// (17780).
     LogGoesEarly,
-    /// A transaction may ask for what was compacted (18667). The read itself refuses too, and stops the member: in the
-    /// middle of a transaction nothing may fail any more.
+    /// A transaction may read a compacted revision (18667). The read then stops the member, because a transaction must
+    /// not fail midway.
     CompactedIsRead,
-    /// A new leader takes it that leases were not renewed since long.
+    /// A new leader assumes that leases have used up their TTL.
     LeaseEarly,
-    /// A member that got its state from another does not know that authentication is on (14571).
+    /// A member that installs a snapshot misses that authentication is enabled (14571).
     AuthForgotten,
-    /// Nobody is asked for rights while an alarm stands (22386).
+    /// Permissions are not checked while an alarm is active (22386).
     AlarmDropsAuth,
-    /// What a transaction in a transaction does needs no right.
+    /// Permissions are not checked in nested transactions.
     NestedUnasked,
     /// Requests with the same idempotency key and the same CRC32C count as the same request.
     WeakFingerprint,
@@ -130,11 +128,11 @@ pub enum Mutant {
     DeepTxnUnreadable,
     /// The log cannot store an entry that is larger than this member's segments.
     EntryExceedsSegment,
-    /// Who may write a key is told what it held.
+    /// Write permission suffices to obtain a key's previous value.
     PrevKvUnasked,
-    /// Who may read a key may watch all behind it.
+    /// Read permission on a key suffices to watch all later keys.
     FromKeyUnasked,
-    /// Who waits for a lock is told that it has it, though its lease is gone (11456).
+    /// A waiter is granted a lock although its lease has expired (11456).
     LockOfTheDead,
     /// A cancelled attempt to acquire a lock deletes the key although another attempt was granted it.
     CleanupDeletesGrantedKey,
@@ -156,12 +154,12 @@ pub enum Mutant {
     NonUtf8EnvironmentPanics,
     /// A watcher resumes on a cluster that was restored to an earlier state. It is in `client/src/watch/`.
     WatchIgnoresRestore,
-    /// The client library sends a write again that may have been done, to a server that does not know it again (as jetcd
-    /// did). Its line is in `client/src/call.rs`.
+    /// The client library resends a possibly applied write to a server that cannot deduplicate it (as jetcd did). It is
+    /// in `client/src/call.rs`.
     WriteSentAgain,
 }
 
-/// What has to notice a mutant.
+/// The test that must detect a mutant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finder {
     Simulator,
@@ -242,7 +240,7 @@ impl Mutant {
         Self::WriteSentAgain,
     ];
 
-    /// Whether it is in the copy of raft-rs that `scripts/mutants.sh` makes. That asks by the mutant's name.
+    /// Returns whether the mutant is in the copy of raft-rs made by `scripts/mutants.sh`, which selects it by name.
     #[must_use]
     pub const fn is_in_raft(self) -> bool {
         matches!(self, Self::OldTermCommits | Self::OlderLogWins | Self::MembershipStays)
@@ -311,7 +309,7 @@ impl Mutant {
     }
 }
 
-/// Whether the code that asks shall be wrong in this way.
+/// Returns whether `mutant` is active.
 #[cfg(feature = "mutants")]
 #[must_use]
 pub fn is(mutant: Mutant) -> bool {
@@ -324,7 +322,7 @@ pub fn is(mutant: Mutant) -> bool {
     *CHOSEN.get_or_init(choose) == Some(mutant)
 }
 
-/// Whether the code that asks shall be wrong in this way: never, in this build.
+/// Returns whether `mutant` is active: always `false` in this build.
 #[cfg(not(feature = "mutants"))]
 #[must_use]
 #[inline(always)]

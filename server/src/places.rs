@@ -1,4 +1,4 @@
-//! How many may have come and not gone, in all and from one address: clients, and members that were not let in yet.
+//! Limits open connections in total and per address, for clients and for peers that are not yet admitted.
 
 use std::{
     collections::BTreeMap,
@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// How many connections there may be, in all and from one address, and are.
+/// Connection limits and current counts.
 #[derive(Debug)]
 pub struct Places {
     taken: Mutex<Taken>,
@@ -17,17 +17,17 @@ pub struct Places {
 #[derive(Debug, Default)]
 struct Taken {
     in_all: usize,
-    /// Only addresses that have some.
+    /// Contains only addresses with open connections.
     by_address: BTreeMap<IpAddr, usize>,
 }
 
-/// The place of one connection; free again when it is dropped.
+/// One connection's slot, released on drop.
 pub struct Place {
     places: Arc<Places>,
     from: Option<IpAddr>,
 }
 
-/// Why there is no place.
+/// The limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     #[error("there are as many as --max-connections and file descriptors allow")]
@@ -42,10 +42,10 @@ impl Places {
         Arc::new(Self { taken: Mutex::default(), max, max_per_address })
     }
 
-    /// `from`: none for what did not come over the network.
+    /// Takes a slot. `from` is `None` for a connection without a network address.
     ///
     /// # Errors
-    /// Says which bound is reached.
+    /// Returns the limit that was reached.
     pub fn take(self: &Arc<Self>, from: Option<IpAddr>) -> Result<Place, Full> {
         let mut taken = self.lock();
         if taken.in_all >= self.max {
@@ -62,14 +62,14 @@ impl Places {
         Ok(Place { places: Arc::clone(self), from })
     }
 
-    /// Nobody is there, and nothing is remembered of who was.
+    /// Returns whether no slot is taken and no address is tracked.
     #[cfg(test)]
     pub fn are_free(&self) -> bool {
         let taken = self.lock();
         taken.by_address.is_empty() && taken.in_all == 0
     }
 
-    /// Nothing panics between two changes that belong together.
+    /// Ignores poisoning: nothing panics in the middle of an update.
     fn lock(&self) -> MutexGuard<'_, Taken> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }

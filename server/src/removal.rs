@@ -1,8 +1,8 @@
-//! Large files go in small steps.
+//! Deletes large files in small steps.
 //!
-//! A file system that tells its disk of free space (`discard`) does so for all of a file at once, and whoever syncs
-//! anything meanwhile waits: half a second for 700 MB. So a file loses its name at once, and its length bit by bit
-//! (`docs/decisions/background-work.md`). Nothing waits here where space is short, and a process that ends leaves nothing behind.
+//! A file system mounted with `discard` trims an entire file at once and stalls all syncs meanwhile: half a second for
+//! 700 MB. Files are therefore unlinked immediately and truncated gradually (`docs/decisions/background-work.md`).
+//! There is no delay when disk space is low, and nothing is left behind if the process exits.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,18 +17,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// One to three milliseconds of a disk that is told.
+/// Bytes freed per step, which takes one to three milliseconds with `discard`.
 const STEP: u64 = 1 << 20;
-/// Rests are so many times as long as the step before them.
+/// Length of a pause, as a multiple of the preceding step.
 const REST: u32 = 9;
-/// With it, some 35 MB a second at least.
+/// Keeps deletion at about 35 MB/s or faster.
 const LONGEST_REST: Duration = Duration::from_millis(25);
-/// Files that wait for their turn, each with a descriptor. More go as a whole.
+/// Maximum queued files, each holding a descriptor. Further files are freed at once.
 pub const MOST_WAITING: usize = 256;
-/// A file goes as a whole if less is free than this: four times what makes a member refuse growth (`node::space`).
+/// Free space below which files are freed at once: four times the low-space threshold (`node::space`).
 const AMPLE: u64 = 1 << 30;
 
-/// To the one thread that shrinks files. If it cannot be started, nobody listens, and files go as a whole.
+/// The queue of the thread that shrinks files. If the thread cannot start, files are freed at once.
 static WAITING: LazyLock<SyncSender<File>> = LazyLock::new(|| {
     let (waiting, files) = mpsc::sync_channel(MOST_WAITING);
     let _ =
@@ -36,30 +36,30 @@ static WAITING: LazyLock<SyncSender<File>> = LazyLock::new(|| {
     waiting
 });
 
-/// Removes a file: its name is gone at once, and its space comes back in the background. Who still has it open finds it shorter.
+/// Unlinks a file and frees its space in the background. Open handles see the file shrink.
 ///
 /// # Errors
-/// If there is no such file, or it may not be removed.
+/// Fails if the file does not exist or cannot be removed.
 pub fn remove_file(path: &Path) -> io::Result<()> {
     unlink(path).map(let_go)
 }
 
-/// Keeps the space of a file that somebody else is about to remove, for [`let_go`].
+/// Opens a file that is about to be removed, so that [`let_go`] can free its space.
 ///
 /// # Errors
-/// If there is no such file, or it may not be written.
+/// Fails if the file does not exist or is not writable.
 pub fn hold(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).open(path)
 }
 
-/// Closes a file that was held. If it has no name any more, its space comes back in the background.
+/// Closes a held file. If it was unlinked, its space is freed in the background.
 pub fn let_go(file: File) {
     if worth_shrinking(&file).is_some() {
         let _ = WAITING.try_send(file);
     }
 }
 
-/// Removes the files in a folder, and the folder unless it holds others, in the background. `done` hears how it went.
+/// Removes a directory's files in the background, then the directory if it is empty. Calls `done` with the result.
 pub fn remove_files(folder: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
     let all = move |folder: &Path| {
         for entry in fs::read_dir(folder)? {
@@ -82,14 +82,15 @@ fn unlink(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Its length. A file that still has a name is somebody's: a copy of the folder by hard links, say.
+/// Returns the file's length if it should be shrunk. A file that still has a link is in use, for example by a
+/// hard-linked copy of the directory.
 fn worth_shrinking(file: &File) -> Option<u64> {
     let (found, disk) = (file.metadata().ok()?, rustix::fs::fstatvfs(file).ok()?);
     let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= AMPLE;
     (found.nlink() == 0 && found.len() > STEP && is_ample).then_some(found.len())
 }
 
-/// A failure is none: the file goes as a whole when it is closed.
+/// Errors are ignored: closing the file frees the rest.
 fn shrink(file: &File) {
     while let Some(length) = worth_shrinking(file) {
         let began = Instant::now();

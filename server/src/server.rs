@@ -1,22 +1,30 @@
-//! The composition root: from a start line to a member that serves, and back down in order.
+//! The composition root: starts a member from its command line and shuts it down in order.
 //!
-//! Config, then sockets (a port that is taken must stop the start before anything is written), then the member's folder
-//! (for which a newcomer asks the cluster who it is), its disk, then the other members (a first start asks them whether it may), then the node, then one runtime per core with its
-//! services, then accepting. Down: nothing new is accepted, streams are told to end, calls under way finish, the node
-//! stops and makes everything durable, and the connections to the other members end last.
+//! Start-up order:
 //!
-//! *Invariants*
-//! - Exit 0 only after a stop that was asked for; 1 when the member cannot start; 2 with the usage when the start line
-//!   cannot be read; 78 when it must not run with the data that it was given; 79 when it was removed. Each but 0 and 2 with a line of JSON on
-//!   standard error and in the termination log ([`crate::failure`]).
-//! - Every connection runs on one thread for all its life ([`worker`]), and there are at most `--max-connections` of
-//!   clients: the descriptors that other members, the store and the log need are never theirs ([`descriptors`]).
-//! - Nothing outside this room names a socket.
+//! 1. Read the configuration and bind the sockets. A port conflict must fail before anything is written.
+//! 2. Open the data directory. A joining member gets its identity from the cluster.
+//! 3. Connect to the other members. A first start needs their approval.
+//! 4. Start the node and one runtime per core with its services, then accept connections.
 //!
-//! *Life of a connection*: [`listen`] accepts it on the front runtime (the main thread) and hands it to the [`worker`]
-//! that has the fewest; [`connection`] finds out what it speaks and serves it with that worker's services.
+//! Shutdown stops accepting, ends streams, lets active calls finish, stops the node and flushes its state, and closes
+//! peer connections last.
 //!
-//! *Not here*: what is served (`api`, `http`); the node's own threads.
+//! # Invariants
+//!
+//! - The exit code is 0 only after a requested stop, 1 if the member cannot start, 2 (with usage) for an invalid
+//!   command line, 78 if the member must not run with its data, and 79 if it was removed. Codes other than 0 and 2 come
+//!   with a JSON line on standard error and in the termination log ([`crate::failure`]).
+//! - Each connection stays on one thread ([`worker`]). Clients get at most `--max-connections`, and never the
+//!   descriptors reserved for peers, the store and the log ([`descriptors`]).
+//! - No other module handles client sockets.
+//!
+//! # The path of a connection
+//!
+//! [`listen`] accepts it on the main thread and passes it to the least loaded [`worker`]. [`connection`] detects its
+//! protocol and serves it with that worker's services.
+//!
+//! The services themselves are in `api` and `http`; `node` runs its own threads.
 
 mod causes;
 mod connection;
@@ -67,13 +75,13 @@ use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
 use worker::Workers;
 
-/// etcd cancels streams that insist on a leader after so many election timeouts without one (`maxNoLeaderCnt`).
+/// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
 const LOST_AFTER: u32 = 3;
 
-/// How often it is looked whether a member that starts knows a leader yet. A sole voter needs a few of these.
+/// Polling interval while a starting member waits for a leader. A sole voter needs a few polls.
 const READY_LOOK: Duration = Duration::from_millis(10);
 
-/// How long a member that could serve waits until the version of its cluster is decided.
+/// How long an otherwise ready member waits for the cluster version.
 const VERSION_WAIT: Duration = Duration::from_secs(2);
 
 const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -87,7 +95,7 @@ pub fn main() -> ExitCode {
         Some("gateway" | "grpc-proxy") => return proxied::run(arguments),
         _ => {}
     }
-    // Names and values that are not UTF-8 can be no flag's.
+    // Variables that are not UTF-8 cannot be flags.
     let environment =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match config::read(arguments, environment) {
@@ -117,13 +125,13 @@ fn completion(shell: Option<String>) -> ExitCode {
 
 fn print(text: &str) -> ExitCode {
     use std::io::Write;
-    // A reader that closed the pipe has seen enough.
+    // Ignore a closed pipe.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
 }
 
 fn serve(config: Config) -> ExitCode {
-    // Before the first line of the log: whoever has read one may ask for an end and gets an orderly one.
+    // Install signal handlers before logging, so that a signal sent after any log line causes a graceful stop.
     let front = Front::new();
     if let Err(why) = logging::start(&config.log) {
         eprintln!("conclave: {why}");
@@ -151,13 +159,13 @@ fn serve(config: Config) -> ExitCode {
         None => Ok(()),
     });
     match ran {
-        // All is durable. A thread that was exporting may still hold the store, and C++ would destroy its globals under it.
+        // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
         Ok(()) => signal_hook::low_level::exit(0),
         Err(why) => why.stop(),
     }
 }
 
-/// Sockets that are bound and not accepted from yet, and whether there is TLS on them.
+/// Bound sockets that are not accepting yet, and whether each uses TLS.
 struct Bound {
     client: Vec<(Socket, Schemes)>,
     peer: Vec<(ListenSocket, bool)>,
@@ -165,7 +173,7 @@ struct Bound {
     http: Vec<(Socket, Schemes)>,
 }
 
-/// The same, with what takes TLS off.
+/// Bound sockets with their TLS acceptors.
 struct Sockets {
     client: Vec<Listener>,
     peer: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
@@ -202,14 +210,14 @@ impl Bound {
     }
 }
 
-/// A member with everything that serves it, before the first connection.
+/// A started member that is not accepting clients yet.
 struct Server {
     config: Config,
     sockets: Sockets,
     /// Connects to other members with TLS.
     dialer: Arc<Dialer>,
     certificates: Arc<tls::Certificates>,
-    /// Runs what is not a worker's: signals, accepting, waiting.
+    /// The main thread's runtime, for signals, accepting and waiting.
     front: runtime::Runtime,
     ends: Ends,
     peers: Peers,
@@ -221,15 +229,15 @@ struct Server {
 }
 
 impl Server {
-    /// None: somebody asked for the end before the member ran.
+    /// Returns `None` if a signal arrives before the member runs.
     fn start(config: Config, Front { runtime: front, mut ends }: Front) -> Result<Option<Self>, Failure> {
-        // Files that cannot be used stop the start before anything is written; those that are to be made are written into
-        // a folder that is known to be this member's.
+        // Invalid certificate files must fail the start before anything is written. Generated ones are written only
+        // once the data directory is known to be this member's.
         let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
         let secured = if makes_certificates { None } else { Some(Secured::load(&config)?) };
         let bound = Bound::bind(&config)?;
-        // Who may use a socket is the administrator's choice. What is written from here on is for this member alone, also in
-        // a folder that others may look into.
+        // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
+        // others can read.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         forced::memory(&config)?;
         let Some(config) = front.block_on(conversion::run(config, &bound.peer, &mut ends))? else { return Ok(None) };
@@ -281,7 +289,7 @@ impl Server {
         }))
     }
 
-    /// Serves until a signal asks for the end.
+    /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
         let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates)?;
         let settings = settings(&self.config);
@@ -294,8 +302,7 @@ impl Server {
             Ok(Arc::new(workers))
         };
         let clients = start("api", services.for_clients())?;
-        // Probes and other members' questions have a thread of their own, so that they are answered even when clients
-        // keep all the others busy.
+        // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
         let metrics = start("probe", services.for_metrics())?;
         let others = start("peer-http", services.for_peers())?;
         let http = start("http", services.for_http())?;
@@ -343,7 +350,7 @@ impl Server {
                     tracing::info!(signal, "stopping");
                     None
                 }
-                // What a removed member has is whole, so it ends in order and keeps it.
+                // A removed member's data is intact, so it stops gracefully and keeps it.
                 failure = members::cast_out(peers) => failure.unless_removed()?,
             };
             open.close().await;
@@ -375,8 +382,9 @@ fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Takes the member down, from the clients inwards; a second signal does not wait for it. A leader lets another member
-/// lead first, while its clients are still served: they notice nothing but a moment's wait.
+/// Shuts the member down, starting with clients. A second signal exits immediately.
+///
+/// A leader first transfers leadership while still serving, so clients see only a brief delay.
 fn shut_down(
     front: runtime::Runtime,
     node: Node,
@@ -390,7 +398,7 @@ fn shut_down(
         stopping.send_replace(true);
         let panicked = workers.into_iter().filter_map(|worker| worker.join().err()).count();
         node.stop();
-        // What the node sent last was queued; the others learn nothing by an end that comes sooner.
+        // Stop peers last, because the node's final messages are queued there.
         peers.stop();
         if panicked == 0 { Ok(()) } else { Err("a thread that serves clients panicked".to_owned()) }
     });
@@ -402,8 +410,8 @@ fn shut_down(
             },
             signal = ends.next() => {
                 tracing::warn!(signal, "asked to end a second time, not waiting any longer");
-                // What was acknowledged is on disk, so an end without ceremony loses nothing; an exit would run
-                // what libraries have for it, under threads that still use them.
+                // Acknowledged writes are on disk, so SIGKILL loses nothing. `exit` would run library exit handlers
+                // while threads still use the libraries.
                 let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
                 Err("killed".to_owned())
             }
@@ -413,14 +421,14 @@ fn shut_down(
     Ok(())
 }
 
-/// Sockets, and who serves what comes in through them.
+/// Listeners and the workers that serve their connections.
 struct Door {
     listeners: Vec<Listener>,
     workers: Arc<Workers>,
     places: Arc<Places>,
 }
 
-/// Doors through which connections come in.
+/// The running accept loops.
 struct Open {
     closing: watch::Sender<bool>,
     accepting: JoinSet<()>,
@@ -443,7 +451,7 @@ impl Open {
         open
     }
 
-    /// Whoever has come before is still let in.
+    /// Stops accepting, after taking the connections already in the backlog.
     async fn close(mut self) {
         self.closing.send_replace(true);
         while self.accepting.join_next().await.is_some() {}
@@ -454,7 +462,7 @@ fn thread_failed(error: std::io::Error) -> String {
     format!("cannot start a thread: {error}")
 }
 
-/// The runtime of the main thread, and what asks it for an end.
+/// The main thread's runtime and the shutdown signals.
 struct Front {
     runtime: runtime::Runtime,
     ends: Ends,
@@ -471,7 +479,7 @@ impl Front {
     }
 }
 
-/// The signals that ask for an end. A second one does not wait for anything.
+/// The shutdown signals. A second signal exits immediately.
 struct Ends {
     terminate: Signal,
     interrupt: Signal,
@@ -491,7 +499,7 @@ impl Ends {
     }
 }
 
-/// Tells streams that insist on a leader when there has been none for long.
+/// Notifies streams that require a leader when there has been none for too long.
 async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::Sender<bool>) {
     let mut without = 0;
     loop {
@@ -502,7 +510,7 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
     }
 }
 
-/// Says that clients are welcome once requests can be answered; tools wait for this line.
+/// Logs that the member is ready once it can serve requests. Tools wait for this line.
 async fn say_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
     let gate = handle.readiness();
@@ -513,8 +521,8 @@ async fn say_when_ready(handle: Handle, config: Config) {
     while handle.status().leader.is_none() {
         tokio::time::sleep(READY_LOOK).await;
     }
-    // A new cluster's members decide their version at once; who asks for it first should find it. Where a member of a
-    // new cluster is gone before it said what it serves, nobody waits for that.
+    // A new cluster sets its version promptly, and the first client should see it. The wait is bounded because a member
+    // may fail before publishing its version.
     let until = tokio::time::Instant::now() + VERSION_WAIT;
     while handle.agreed().cluster.is_none() && tokio::time::Instant::now() < until {
         tokio::time::sleep(READY_LOOK).await;

@@ -1,4 +1,4 @@
-//! Numbers that must not be swapped. The words are the Raft paper's and etcd's; `docs/glossary.md` defines them.
+//! Newtypes that keep numbers from being mixed up. The names come from the Raft paper and etcd; see `docs/glossary.md`.
 
 use std::fmt;
 
@@ -31,11 +31,11 @@ macro_rules! number {
 }
 
 number! {
-    /// Revision of the key space: one more with each request that changed something. 1 in a fresh store.
+    /// A key space revision. Starts at 1 and increases with each request that changes a key.
     Revision(i64)
 }
 number! {
-    /// Place of a change among the changes of its revision, from 0.
+    /// The zero-based index of a change within its revision.
     Sub(u32)
 }
 number! {
@@ -60,7 +60,7 @@ number! {
 }
 
 impl LeaseId {
-    /// What a key without a lease carries.
+    /// The lease ID of a key without a lease.
     pub const NONE: Self = Self(0);
 }
 

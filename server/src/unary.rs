@@ -1,5 +1,4 @@
-//! One unary gRPC call to another server, on a connection of its own: for what is asked a handful of times, or every few
-//! seconds. Bounds on time are the caller's.
+//! Makes a unary gRPC call on a new connection, for infrequent requests. The caller sets the overall timeout.
 
 use std::{
     convert::Infallible,
@@ -19,10 +18,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Answers are short: lists of members, or that something arrived.
+/// Maximum response size. Responses are small: member lists or acknowledgements.
 const MOST_BYTES: usize = 4 << 20;
 
-/// A body of one piece.
+/// A body with a single frame.
 struct Once(Option<Bytes>);
 
 impl Body for Once {
@@ -34,10 +33,10 @@ impl Body for Once {
     }
 }
 
-/// Connects within `patience` and asks. The server is a URL without a path; a token that is empty is not sent.
+/// Connects within `patience` and makes the call. `server` is a URL without a path. An empty token is not sent.
 ///
 /// # Errors
-/// What went wrong, for people.
+/// Returns a human-readable description of the failure.
 pub async fn call<Reply: Message + Default, S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     connecting: impl Future<Output = io::Result<S>>,
     patience: Duration,
@@ -80,7 +79,7 @@ pub async fn call<Reply: Message + Default, S: AsyncRead + AsyncWrite + Send + U
     Reply::decode(message).map_err(|error| error.to_string())
 }
 
-/// What gRPC says besides success.
+/// Converts a gRPC status other than OK to an error.
 fn failure(headers: &HeaderMap) -> Result<(), String> {
     match headers.get("grpc-status").map(|status| status.as_bytes()) {
         None | Some(b"0") => Ok(()),

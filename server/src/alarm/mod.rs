@@ -1,24 +1,20 @@
-//! Alarms: what one member finds out and all must heed.
+//! Stores the replicated alarms.
 //!
-//! A member that runs out of space, or whose state is not the others', says so through the log. From that entry on every
-//! member refuses what would make it worse, in the same place of the log, until the alarm is taken back. Whether an alarm
-//! is *true* is for whoever raises it; here it is only remembered.
+//! A member that runs out of space or diverges from the others raises an alarm through the log. From that entry until
+//! the alarm is cleared, all members reject requests that would make the problem worse ([`Raised`]). This module does
+//! not check whether an alarm is justified. If an administrator clears one while space is still short, the member
+//! raises it again.
 //!
-//! *Invariants*
-//! - The table is changed by apply alone, in the batch of the entry that changes it, so all members refuse the same
-//!   entries (`state` script `alarms`, simulator).
-//! - An alarm stands once for each type and member: raising it again changes nothing (`tests`).
-//! - The table is bounded by [`MAX_ALARMS`], whatever clients raise: types and members are numbers that they choose.
-//! - A stored alarm reads back as it was written, and the bytes never change meaning (`engine` golden keys, `golden`).
+//! # Invariants
 //!
-//! *Life of an alarm*: a member sees that its quota is used up → it proposes the alarm for itself → apply puts
-//! it into the table and refuses puts from then on ([`Raised`]) → an operator makes room and disarms it → the member that
-//! sees no room still raises it again.
+//! - Only apply changes the table, in the batch of the responsible entry, so all members reject the same entries
+//!   (`state` script `alarms`, simulator).
+//! - There is at most one alarm per type and member; raising it again has no effect (`tests`).
+//! - The table is limited to [`MAX_ALARMS`], because clients can choose arbitrary types and member IDs.
+//! - The encoding round-trips and never changes meaning (`engine` golden keys, `golden`).
 //!
-//! *Not here*: when to raise one (`node`), what is refused while one stands (`state`), what clients are told (`api`,
-//! `http`).
-//!
-//! References: etcd's `server/etcdserver/api/v3alarm` and `apply/{capped,corrupt}.go` for behaviour that clients can see.
+//! `node` decides when to raise an alarm, `state` which requests to reject, and `api` and `http` report it.
+//! Client-visible behaviour follows etcd's `server/etcdserver/api/v3alarm` and `apply/{capped,corrupt}.go`.
 
 mod table;
 #[cfg(test)]
@@ -28,17 +24,17 @@ pub use table::{MAX_ALARMS, all, lower, raise};
 
 use crate::{engine::Read, types::MemberId};
 
-/// What an alarm says, under etcd's number. Numbers that etcd does not name are kept as they are.
+/// An alarm type, numbered as in etcd. Unknown numbers are preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind(pub i32);
 
 impl Kind {
-    /// Only asks for all; no alarm is of this type.
+    /// Matches all types in a query. No alarm has this type.
     pub const NONE: Self = Self(0);
     pub const NO_SPACE: Self = Self(1);
     pub const CORRUPT: Self = Self(2);
 
-    /// etcd's name of it.
+    /// Returns etcd's name for the type.
     #[must_use]
     pub fn name(self) -> Option<&'static str> {
         match self {
@@ -53,7 +49,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
     pub kind: Kind,
-    /// 0: nobody knows which member it concerns.
+    /// 0 if the affected member is unknown.
     pub member: MemberId,
 }
 
@@ -63,7 +59,7 @@ impl Alarm {
     pub const DISKS_FULL: Self = Self { kind: Kind::NO_SPACE, member: MemberId(u64::MAX) };
 }
 
-/// Which alarms stand, of whatever member: all that apply asks before each entry.
+/// The alarm types that are active on any member. Apply checks this before each entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Raised {
     pub no_space: bool,
@@ -71,7 +67,7 @@ pub struct Raised {
 }
 
 impl Raised {
-    /// As the table has it.
+    /// Reads the active types from the table.
     #[must_use]
     pub fn read(read: &impl Read) -> Self {
         let mut raised = Self::default();

@@ -1,11 +1,11 @@
-//! The table: type and member, and nothing more. Values, version 1: nothing.
+//! The alarm table, keyed by type and member. Version 1 values have no payload.
 
 use bytes::Bytes;
 
 use super::{Alarm, Kind};
 use crate::engine::{self, Batch, Family, Key, Read};
 
-/// Two types for each of a hundred members, and more than any list on a screen.
+/// Enough for two types on each of a hundred members.
 pub const MAX_ALARMS: usize = 256;
 
 /// First byte of every value.
@@ -16,7 +16,7 @@ fn key(alarm: Alarm) -> Key<'static> {
     Key::Alarm { kind: alarm.kind.0, member: alarm.member }
 }
 
-/// True if it stands now; false if there are too many.
+/// Raises an alarm. Returns `false` if the table is full.
 pub fn raise(batch: &mut Batch, alarm: Alarm) -> bool {
     if batch.get(&key(alarm)).is_some() {
         return true;
@@ -28,7 +28,7 @@ pub fn raise(batch: &mut Batch, alarm: Alarm) -> bool {
     true
 }
 
-/// True if it stood until now.
+/// Clears an alarm, and returns whether it was active.
 pub fn lower(batch: &mut Batch, alarm: Alarm) -> bool {
     let stood = batch.get(&key(alarm)).is_some();
     if stood {
@@ -37,7 +37,7 @@ pub fn lower(batch: &mut Batch, alarm: Alarm) -> bool {
     stood
 }
 
-/// All that stand, by type and member.
+/// Returns all active alarms, ordered by type and member.
 #[must_use]
 pub fn all(read: &impl Read) -> Vec<Alarm> {
     let mut found = Vec::new();

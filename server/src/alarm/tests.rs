@@ -12,7 +12,7 @@ fn alarm(kind: Kind, member: u64) -> Alarm {
 fn one_for_each_type_and_member() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
-    // Neighbours in the family, which are no alarms.
+    // Neighbouring keys in the column family that are not alarms.
     batch.put(&Key::Meta(MetaKey::Applied), bytes::Bytes::from_static(b"\x01"));
     batch.put(&Key::MemberVersion(MemberId(1)), bytes::Bytes::from_static(b"\x01"));
     assert_eq!((all(&batch), Raised::read(&batch)), (Vec::new(), Raised::default()));

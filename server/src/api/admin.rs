@@ -1,7 +1,7 @@
-//! Conclave's own service for operators: what etcd's services do not answer.
+//! Conclave's Admin service, for operations that etcd's API lacks.
 //!
-//! Advice is the leader's, from what it knows of each member now, and changes nothing. A follower refuses with etcd's "not
-//! leader"; who leads, any member's Status says.
+//! Quorum checks are read-only and use the leader's current view of each member. A follower returns etcd's "not leader"
+//! error; any member's Status names the leader.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::{
     version,
 };
 
-/// How often it is looked whether a voter that is replaced has left. A commit takes about as long.
+/// Poll interval while a replaced voter is removed. A commit takes about this long.
 const LOOK: Duration = Duration::from_millis(10);
 
 pub(super) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
@@ -67,7 +67,7 @@ fn verdict(api: &Api, advice: Advice) -> Bytes {
     })
 }
 
-/// Answered when the old voter is out; a client that gives up before changes nothing of that.
+/// Responds once the old voter is removed. The replacement continues if the client cancels.
 pub(super) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ReplaceRequest = frame::decode(message)?;
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };

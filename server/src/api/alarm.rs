@@ -20,7 +20,7 @@ pub(super) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
         Ok(AlarmAction::Get) => return list(api, &metadata, Kind(request.alarm)).await,
         Ok(AlarmAction::Activate) => true,
         Ok(AlarmAction::Deactivate) => false,
-        // etcd has every member apply it, and ends in the call.
+        // etcd applies such a request on every member, then crashes in the handler.
         Err(_) => return Err(Status::new(Code::InvalidArgument, "conclave: unknown action on an alarm")),
     };
     let command = entry::Alarm { r#type: request.alarm, member: request.member_id, raised };
@@ -29,8 +29,8 @@ pub(super) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     Ok(answered!(api, answer, Alarm))
 }
 
-/// Of one type, or all; which member was named does not matter, as in etcd. In a linearizable read, since who disarmed an
-/// alarm must not find it here.
+/// Lists the alarms of one type, or all. As in etcd, the request's member ID is ignored. The read is linearizable, so a
+/// cleared alarm is never listed.
 async fn list(api: &Api, metadata: &Metadata, kind: Kind) -> Result<Bytes, Status> {
     let view = api.reading(metadata, false, &Request::AnyUser).await?;
     let wanted = |alarm: &Alarm| kind == Kind::NONE || alarm.kind == kind;
@@ -44,7 +44,7 @@ async fn list(api: &Api, metadata: &Metadata, kind: Kind) -> Result<Bytes, Statu
     Ok(frame::encode(&response))
 }
 
-/// An alarm as etcd writes it into the errors of a status.
+/// Formats an alarm as etcd does in the errors of a Status response.
 pub(super) fn text(alarm: Alarm) -> String {
     let kind = alarm.kind.name().map_or_else(|| alarm.kind.0.to_string(), str::to_owned);
     match (alarm.member.0, alarm.kind) {

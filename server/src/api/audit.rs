@@ -1,19 +1,19 @@
-//! The audit log: who did what with which keys, from where, and what came of it. Off unless `--audit-log` says where to.
+//! The audit log records each call's user, origin, keys and outcome. `--audit-log` enables it.
 //!
-//! Each call has a [`Record`] from its first header to its end, whatever ends it, because the count that every call ends in
-//! ([`super::metadata::Tally`]) holds it. The one door ([`super::door`]) tells it who calls and what is refused. A unary call
-//! leaves one line when it ends. A stream may last for weeks, so it leaves one each time the door was asked, and one at its
-//! end.
+//! A call's [`Record`] is held by its [`super::metadata::Tally`], so it is completed however the call ends.
+//! Authorization ([`super::door`]) adds the caller and any denial. A unary call logs one line when it ends. A stream
+//! can last for weeks, so it logs one line per authorization check and one at its end.
 //!
-//! *Invariants*
-//! - No call is missed (`tests::audited::every_method_leaves_a_line`). Without `--audit-log-calls=all` those are left out that
-//!   only look at something and were let in.
-//! - No value, password or token is in a line: what is written of a message is a list of fields in [`what`], and of an error
-//!   only a text that is the program's own (process test `auth`).
-//! - Nobody waits for the log: a line that finds no room is counted instead ([`lines`]).
-//! - Off, it costs a call one look at a `None`.
+//! # Invariants
 //!
-//! The format is `docs/operations/audit-log.md`; it has a version, and fields are only added to one.
+//! - Every method is covered (`tests::audited::every_method_leaves_a_line`). Permitted read-only calls are logged only
+//!   with `--audit-log-calls=all`.
+//! - No line contains a value, password or token. Only the request fields listed in [`what`] and static error messages
+//!   are written (process test `auth`).
+//! - Logging never blocks a call. A line that does not fit the queue is dropped and counted ([`lines`]).
+//! - When disabled, the cost per call is one `None` check.
+//!
+//! `docs/operations/audit-log.md` defines the format. Within a version, fields are only added.
 
 mod lines;
 mod what;
@@ -35,10 +35,10 @@ pub use lines::Audit;
 use lines::Sort;
 use what::{Escaped, What};
 
-/// Of the format: what a line means changes only with it.
+/// The format version. The meaning of a line changes only with it.
 const VERSION: u32 = 1;
 
-/// Among the extensions of a request, if somebody wants to know: where it comes from.
+/// Request extension with the client's address, set only when needed.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin(pub SocketAddr);
 
@@ -48,7 +48,7 @@ impl Origin {
     }
 }
 
-/// What one call leaves behind.
+/// The audit record of one call.
 pub(super) struct Record {
     audit: Arc<Audit>,
     member: MemberId,
@@ -57,39 +57,39 @@ pub(super) struct Record {
     told: RefCell<Told>,
 }
 
-/// What has been heard of the call so far.
+/// The details collected so far.
 #[derive(Default)]
 struct Told {
     user: Option<String>,
-    /// What the user is known by, or was to be known by.
+    /// The kind of credential presented, whether or not it was valid.
     by: Option<&'static str>,
-    /// Of a unary call.
+    /// The request of a unary call.
     message: Bytes,
-    /// The door's last answer to a unary call.
+    /// Whether the last authorization check of a unary call denied it.
     refused: bool,
     /// Which branch a transaction took.
     succeeded: Option<bool>,
 }
 
-/// How a call ended, or what the door said.
+/// The result of a call or an authorization check.
 type Outcome<'a> = Result<(), (Code, Option<&'a str>)>;
 
 impl fmt::Debug for Record {
-    /// The message of a call may hold a password.
+    /// Omits the request, which may contain a password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Record").field("method", &self.method).finish_non_exhaustive()
     }
 }
 
 impl Record {
-    /// Nothing if nobody wants it.
+    /// Returns `None` if the audit log is disabled.
     pub(super) fn begin(api: &Api, method: Method, parts: &Parts) -> Option<Rc<Self>> {
         let audit = Arc::clone(api.audit.as_ref()?);
         let (member, origin) = (api.member, Origin::of(parts));
         Some(Rc::new(Self { audit, member, method, origin, told: RefCell::default() }))
     }
 
-    /// What the call shows of who it is. Whose a token is, the door finds out.
+    /// Records the presented credentials. Authorization resolves a token's user later.
     pub(super) fn shown(&self, metadata: &Metadata) {
         let mut told = self.told.borrow_mut();
         (told.by, told.user) = match (&metadata.token, &metadata.certified) {
@@ -99,7 +99,7 @@ impl Record {
         };
     }
 
-    /// The message of a unary call.
+    /// Records the request of a unary call.
     pub(super) fn heard(&self, message: &Bytes) {
         self.told.borrow_mut().message = message.clone();
     }
@@ -114,7 +114,7 @@ impl Record {
         self.told.borrow_mut().succeeded = Some(succeeded);
     }
 
-    /// What the door said to a request.
+    /// Records the result of an authorization check.
     pub(super) fn asked(&self, request: &Request<'_>, refusal: Option<Error>) {
         let refused = refusal.is_some_and(is_refusal);
         if self.method.shape() == Shape::Unary {
@@ -128,7 +128,7 @@ impl Record {
         }
     }
 
-    /// The call is over.
+    /// Logs the end of the call.
     pub(super) fn end(&self, outcome: Result<(), &Status>) {
         let told = self.told.take();
         let refused = outcome.is_err_and(|status| {
@@ -139,7 +139,7 @@ impl Record {
             return;
         }
         let outcome = outcome.map_err(|status| match &status.text {
-            // Other texts may repeat what the client sent.
+            // Non-static messages may echo client data.
             Cow::Borrowed(text) if !text.is_empty() => (status.code, Some(*text)),
             _ => (status.code, None),
         });
@@ -193,7 +193,7 @@ fn now() -> String {
     Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
-/// What the door says to whom it does not let in; other errors say that it could not be asked.
+/// Returns whether `error` is a denial, as opposed to a failure to run the check.
 fn is_refusal(error: Error) -> bool {
     matches!(
         error,

@@ -1,7 +1,7 @@
-//! Auth: the calls on users, roles and tokens.
+//! The Auth service: users, roles and tokens.
 //!
-//! Changes go through the log like any write; what is only looked at is read from a linearizable view. A password leaves this
-//! file as a hash or not at all: no command has a field for it.
+//! Changes go through the log, and reads are linearizable. Passwords leave this module only as hashes; no command has a
+//! plaintext field.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -19,16 +19,16 @@ use crate::{
     state::{Reply, Request},
 };
 
-/// etcd's answer when it is given no password where one is needed, or one for whom has none.
+/// etcd's error for a missing password, or a password given for a user without one.
 const NO_PASSWORD: Status =
     Status::new(Code::Unknown, "auth: authentication failed, password was given for no password user");
 
 const VERIFY_ONLY: Status = Status::new(Code::Unknown, "auth: token signing attempted with verify-only key");
 
-/// Times that a password is checked again because users changed meanwhile.
+/// Maximum password checks when the auth state keeps changing concurrently.
 const TRIES: usize = 5;
 
-/// Decodes a request, proposes the command that it makes, and answers with a header.
+/// Decodes a request, proposes it as a command, and responds with a header.
 macro_rules! change {
     ($api:expr, $metadata:expr, $message:expr, $response:ident, $command:expr) => {{
         let command = $command(frame::decode($message)?);
@@ -37,7 +37,7 @@ macro_rules! change {
     }};
 }
 
-/// The calls of this service; no other is built.
+/// Dispatches this service's methods. Any other method is unimplemented.
 pub(super) async fn call(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     match method {
         Method::Authenticate => authenticate(api, message).await,
@@ -111,7 +111,8 @@ async fn user_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
     Ok(frame::encode(&pb::AuthUserAddResponse { header }))
 }
 
-/// As in etcd, who gives no password may give its hash; who gives neither takes the password away, and nobody comes in by it.
+/// As in etcd, a request may give a hash instead of a password. With neither, the user can no longer log in by
+/// password.
 async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AuthUserChangePasswordRequest = frame::decode(message)?;
     let password_hash = if request.password.is_empty() {
@@ -125,8 +126,8 @@ async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> 
     Ok(frame::encode(&pb::AuthUserChangePasswordResponse { header }))
 }
 
-/// Shows the password, and gets a token. The password is compared with what a linearizable view has; if the user got another
-/// one before the token is in the log, it is compared again.
+/// Checks a password against a linearizable view and issues a token. The check is repeated if the password changes
+/// before the token is applied.
 async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::AuthenticateRequest = frame::decode(message)?;
     for _ in 0..TRIES {
@@ -188,7 +189,7 @@ async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
     let view = api.reading(&metadata, false, &Request::Role(&request.role)).await?;
     let mut perm = auth::role(&view.view, &request.role).ok_or(Error::RoleNotFound)?;
     if request.role == ROOT {
-        // Whatever was granted to it, it may do everything.
+        // The root role has full access regardless of its grants.
         let perm_type = permission::Type::Readwrite.into();
         perm = vec![Permission { perm_type, key: Bytes::new(), range_end: Bytes::from_static(&[0]) }];
     }

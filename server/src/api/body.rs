@@ -24,11 +24,11 @@ use crate::memory::{Backlog, Budget, Pool, UNCHARGED_BYTES};
 pub struct Body(Inner);
 
 enum Inner {
-    /// Nothing: a reply whose status stands in its headers.
+    /// No body: the status is in the headers.
     Empty,
     /// Plain HTTP.
     Whole(Bytes),
-    /// Made elsewhere, piece by piece.
+    /// A streaming body produced by another module.
     Other(Other),
     /// A unary reply: one message, then trailers.
     Unary { message: Framed },
@@ -41,17 +41,17 @@ type Other = Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>;
 type Handler = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
 struct Streamed {
-    /// Nothing once the handler has ended.
+    /// `None` once the handler has finished.
     handler: Option<Handler>,
     out: Outgoing,
     ended: Option<Result<(), Status>>,
     tally: Tally,
 }
 
-/// Where the handler of a stream puts what is to be sent.
+/// The output of a stream handler.
 ///
-/// It holds one chunk: the body is polled, and with it the handler, only when HTTP/2 flow control lets more out, so a
-/// client that does not read stops its handler instead of filling memory.
+/// It buffers one chunk. The handler is polled only when HTTP/2 flow control allows more data, so a client that stops
+/// reading pauses its handler instead of filling memory.
 #[derive(Clone)]
 pub(super) struct Outgoing {
     slot: Rc<RefCell<Option<Bytes>>>,
@@ -107,12 +107,12 @@ impl Body {
         Self(Inner::Other(Box::pin(body)))
     }
 
-    /// A framed message, then the trailers of success.
+    /// Returns a body of one framed message followed by OK trailers.
     pub(super) fn unary(message: Framed) -> Self {
         Self(Inner::Unary { message })
     }
 
-    /// Runs `handler`, which sends through what it is given, as long as the body is polled.
+    /// Returns a body that drives `handler` when polled, and yields the data that it sends to `out`.
     pub(super) fn streamed<F>(tally: Tally, out: Outgoing, handler: impl FnOnce(Outgoing) -> F) -> Self
     where
         F: Future<Output = Result<(), Status>> + 'static,
@@ -130,7 +130,7 @@ impl From<Bytes> for Body {
 
 impl Streamed {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        // A chunk may be left over from the poll before this one: it goes first.
+        // Send any chunk left from the previous poll first.
         if self.out.slot.borrow().is_none()
             && let Some(handler) = &mut self.handler
             && let Poll::Ready(outcome) = handler.as_mut().poll(cx)

@@ -1,4 +1,4 @@
-//! From an HTTP/2 request to the handler of its method, with grpc-go's checks in grpc-go's order.
+//! Dispatches HTTP/2 requests to method handlers, making the same checks as grpc-go in the same order.
 
 use std::{
     pin::{Pin, pin},
@@ -32,7 +32,7 @@ use crate::{
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Whether a content type is gRPC's, with or without a subtype; the codec is protobuf whatever the subtype says.
+/// Returns whether the content type is gRPC. Any subtype is accepted and treated as protobuf.
 #[must_use]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     headers
@@ -41,32 +41,32 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
         .is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Whether a request opens a stream of watchers. They are counted by connection: whoever serves it puts the connection's
-/// [`crate::watch::Crowd`] among the extensions of these requests.
+/// Returns whether a request opens a watch stream. Watchers are counted per connection, so the caller must add the
+/// connection's [`crate::watch::Crowd`] counter to the request's extensions.
 #[must_use]
 pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
 }
 
-/// The answer to any call while this member cannot serve: its client goes to another one.
+/// Builds an `Unavailable` response, which makes the client try another member.
 #[must_use]
 pub fn unavailable(why: &str) -> Response<Body> {
     refusal(&Status::with(Code::Unavailable, format!("conclave: {why}")))
 }
 
-/// The answer to a call that failed.
+/// Builds the response for a failed call.
 #[must_use]
 pub fn refusal(status: &Status) -> Response<Body> {
     refuse(StatusCode::OK, status)
 }
 
-/// The answer to a unary call, of an encoded message.
+/// Builds a unary response from an encoded message.
 #[must_use]
 pub fn answer(message: &Bytes) -> Response<Body> {
     reply_with(Body::unary(Framed::from(frame::in_frame(message))))
 }
 
-/// The answer to a stream, of a body that frames its messages and ends with trailers.
+/// Builds a streaming response. `body` must frame its messages and end with trailers.
 #[must_use]
 pub fn stream(body: Body) -> Response<Body> {
     reply_with(body)
@@ -86,7 +86,7 @@ impl From<Bytes> for Reply {
 }
 
 impl Api {
-    /// Answers a request on the gRPC side of the port, whatever it holds. `appetite`: that of its connection.
+    /// Handles any request routed to gRPC, valid or not. `appetite` tracks the connection's in-flight writes.
     pub async fn call<B>(self: Rc<Self>, request: Request<B>, appetite: Option<Appetite>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
@@ -146,7 +146,7 @@ impl Api {
         if method == Method::AdminArchive { super::lineage::attach(&self, response).await } else { response }
     }
 
-    /// What etcd's interceptors check before any handler.
+    /// Runs the checks that etcd's interceptors make before a handler.
     fn welcome(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
         let certified = parts.extensions.get().and_then(tls::Shown::user).map(str::to_owned);
         let crowd = parts.extensions.get().cloned();
@@ -160,7 +160,7 @@ impl Api {
             return Err(frame::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
         }
         let status = self.handle.status();
-        // A learner's Range is decided when its request is read: serializable ones are allowed.
+        // A learner allows serializable reads, so Range is checked after decoding.
         let own = matches!(method, Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates);
         if status.learner
             && !own
@@ -168,7 +168,7 @@ impl Api {
         {
             return Err(Error::NotSupportedForLearner.into());
         }
-        // Clients take this for a member that is about to go, and ask another one.
+        // Clients treat this error as a member shutting down, and try another.
         if self.handle.is_draining() && !own && method != Method::Status {
             return Err(Error::Stopped.into());
         }
@@ -201,7 +201,7 @@ impl Api {
             Method::Txn => kv::txn(self, message, metadata).await.map(Reply::Whole),
             Method::LeaseTimeToLive => Box::pin(lease::time_to_live(self, message, metadata)).await.map(Reply::Whole),
             Method::LeaseLeases => Box::pin(lease::leases(self, message, metadata)).await.map(Reply::Whole),
-            // Boxed, so that the calls that come all the time are not as large as the largest of the others.
+            // Boxed, so that rare methods do not enlarge the future of frequent ones.
             rare => Box::pin(self.rare(rare, message, metadata)).await.map(Reply::from),
         }
     }
@@ -288,19 +288,19 @@ impl Api {
     }
 }
 
-/// Ends when a stream has to: the member stops, or a client that insists on a leader has been without one for long.
+/// Completes when the member stops or, with `require_leader`, has been without a leader for too long.
 async fn stopping(signals: super::Signals, require_leader: bool) -> Status {
     let super::Signals { mut leader_lost, mut stopping } = signals;
     tokio::select! {
         biased;
-        // A sender that is gone means that the member is gone with it.
+        // A dropped sender means that the member has stopped.
         _ = stopping.wait_for(|stopping| *stopping) => Error::Stopped.into(),
         _ = leader_lost.wait_for(|lost| *lost), if require_leader => Error::NoLeader.into(),
     }
 }
 
-/// The work is pinned by who calls: as an argument it would be moved, and room kept for it once more at each place that it
-/// is moved to.
+/// Runs `work` with an optional deadline. The caller pins it, because passing it by value would duplicate its space in
+/// the enclosing future.
 async fn within<T>(
     deadline: Option<Duration>,
     work: Pin<&mut impl Future<Output = Result<T, Status>>>,
@@ -346,7 +346,7 @@ pub(super) fn reply_with(body: Body) -> Response<Body> {
     response
 }
 
-/// A reply that is all headers: status included, no body, no trailers.
+/// Builds a trailers-only response, whose status is in its headers.
 fn refuse(http: StatusCode, status: &Status) -> Response<Body> {
     let mut response = reply_with(Body::empty());
     *response.status_mut() = http;

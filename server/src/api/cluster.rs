@@ -1,8 +1,8 @@
-//! Cluster: who the members are, and every change of them.
+//! The Cluster service: lists and changes the membership.
 //!
-//! The checks that etcd makes before it proposes are made here, on what this member sees: which members have started, and
-//! with whom it has been connected for how long. What depends on the table alone is judged again when the change is
-//! applied. What only the leader knows, how much of the log a learner has, the leader adds to the command.
+//! etcd's checks before proposing run here, using this member's view of which members have started and how long it has
+//! been connected to them. Checks that depend only on the member table are repeated in apply. The leader adds a
+//! learner's readiness to the command, because only the leader knows it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +22,7 @@ use crate::{
     types::{MemberId, Revision, Term},
 };
 
-/// A connection counts when it has lasted so long: etcd's `HealthInterval`.
+/// A connection counts as healthy after this long (etcd's `HealthInterval`).
 const HEALTHY: Duration = Duration::from_secs(5);
 
 pub(super) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
@@ -63,7 +63,7 @@ pub(super) async fn member_remove(api: &Api, message: Bytes, metadata: Metadata)
     Ok(frame::encode(&pb::MemberRemoveResponse { header: header(api, term), members }))
 }
 
-/// etcd takes any text for a URL here, and ends when it cannot dial it. What can never be dialled is refused.
+/// Rejects URLs that can never be dialled. etcd accepts any text here, and exits when it cannot dial it.
 pub(super) async fn member_update(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberUpdateRequest = frame::decode(message)?;
     let command = MemberUpdate { id: request.id, peer_urls: urls(&request.peer_ur_ls)? };
@@ -78,7 +78,7 @@ pub(super) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata
     Ok(frame::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
 }
 
-/// Proposes a change; all members after it.
+/// Proposes a membership change and returns the resulting members.
 pub(super) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Status> {
     let answer = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
     let Answer { reply: Reply::Members(members), term, .. } = answer else {
@@ -87,9 +87,8 @@ pub(super) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Res
     Ok((term, listed(members)))
 }
 
-/// Nothing is added where a quorum of what there would be has not started, or where this member has not been connected
-/// with one for some time: the newcomer does not count. A learner makes no quorum larger, and one must be able to come
-/// where it is to take the place of a voter that is dead.
+/// Requires that a quorum of the resulting cluster, not counting the new member, has started and is stably connected. A
+/// learner does not enlarge the quorum, so one can be added to replace a dead voter.
 fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
     if !api.limits.strict_reconfiguration {
         return Ok(());
@@ -105,7 +104,7 @@ fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
     Ok(())
 }
 
-/// A voter that is away may always go; one that is there only if a quorum of the others is.
+/// Requires enough started voters. Removing a connected voter also requires a connected quorum of the others.
 fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
     let members = members::all(&api.handle.read_view().view);
     let member = members.iter().find(|member| member.id == id);
@@ -123,7 +122,7 @@ fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
     Ok(())
 }
 
-/// Voters with which this member has been connected for some time, itself included.
+/// Counts the voters with a stable connection to this member, including itself.
 fn connected(api: &Api, members: &[Member]) -> usize {
     let is_connected = |member: &&Member| {
         member.id == api.member || api.handle.connected_for(member.id).is_some_and(|time| time > HEALTHY)
@@ -135,7 +134,7 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// As etcd keeps them: sorted as text.
+/// Validates peer URLs and sorts them as strings, as etcd does.
 fn urls(given: &[String]) -> Result<Vec<String>, Error> {
     let parse =
         |url: &String| Endpoint::parse(url).ok().filter(|url| url.check_reachable().is_ok()).map(|url| url.to_string());

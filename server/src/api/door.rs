@@ -1,15 +1,13 @@
-//! Who calls, and whether the call may go on: the api's side of the one door (`state::authorize`).
+//! Authenticates and authorizes API calls, using `state::authorize`.
 //!
-//! [`need`] says for each method of the wire contract what it takes, in a match without a wildcard. Where it depends on the
-//! message, the method's handler asks when it has read it: a read by [`Api::reading`], which gives the view only to whom may
-//! read from it, and everything else by [`Api::permit`], whose answer goes into the log with the command.
+//! [`need`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
+//! it after decoding. Reads use [`Api::reading`], which returns a view only to an authorized caller. Other calls use
+//! [`Api::permit`], whose result is proposed with the command.
 //!
-//! A refusal must be true for the cluster, not only for what this member has heard of it: a user who was granted a right
-//! through another member a moment ago, or got a token there, has it. So a refusal is given only as of a linearizable view.
-//! What is permitted by a view that is old is permitted as a read of that view would be, and a write is judged again when it
-//! is applied.
+//! A permission or token may just have been granted through another member, so denials are confirmed against a
+//! linearizable view. A read permitted by a stale view reads that same view, and writes are authorized again in apply.
 //!
-//! While authentication is off this costs one look at the published view: no lock, no allocation.
+//! With authentication disabled, the cost is one load of the published view, with no lock or allocation.
 
 use std::{sync::Arc, time::Instant};
 
@@ -23,16 +21,16 @@ use crate::{
     state::{self, Request},
 };
 
-/// What a method takes.
+/// The authorization that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Whatever the call brings along is not looked at.
+    /// Credentials are ignored.
     Nothing,
-    /// Nobody has to say who it is, but a token that is shown has to be good.
+    /// Credentials are optional, but a presented token must be valid.
     Honesty,
     AnyUser,
     Root,
-    /// What the message asks for; the handler finds out.
+    /// Depends on the request, so the handler checks it.
     ByMessage,
 }
 
@@ -114,7 +112,7 @@ impl Api {
         self.handle.published().load().guarded
     }
 
-    /// Asks what can be asked before the message is read. The caller is there for whoever proposes.
+    /// Runs the checks that do not depend on the request, and stores the caller in `metadata` for proposals.
     pub(super) async fn enter(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method)).await?;
@@ -129,10 +127,10 @@ impl Api {
         Ok(())
     }
 
-    /// On whose behalf the request may be proposed; nobody's while authentication is off.
+    /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
     pub(super) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let caller = if self.is_guarded() {
-            // Boxed, so that it is no part of the calls that do not need it.
+            // Boxed, to keep the future small when authentication is disabled.
             Box::pin(self.permit_guarded(metadata, request)).await
         } else {
             Ok(None)
@@ -152,7 +150,7 @@ impl Api {
             Ok(caller) => return self.counted(caller, request),
             Err(refusal) => refusal,
         };
-        // Without a leader nobody knows better.
+        // Without a leader, no fresher view is available.
         if self.handle.status().leader.is_none() {
             return Err(refusal);
         }
@@ -161,7 +159,7 @@ impl Api {
         self.counted(caller, request)
     }
 
-    /// Takes what may go on from the share of its user.
+    /// Charges a permitted request to its user's rate limit.
     fn counted(&self, caller: Option<Caller>, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         if let Some(caller) = caller.as_ref().filter(|_| !matches!(request, Request::WriteLease(_))) {
             self.shares.take(&caller.user, Instant::now())?;
@@ -169,14 +167,14 @@ impl Api {
         Ok(caller)
     }
 
-    /// Begins a call of several steps, the last of which may come when its token has long ended: if it may have the first thing
-    /// that it needs, who it is counts as shown. What it may do is asked at each step.
+    /// Authorizes the first step of a multi-step call and remembers the caller, because the call may outlive its token.
+    /// Permissions are still checked at each step.
     pub(super) async fn begin(&self, mut metadata: Metadata, request: &Request<'_>) -> Result<Metadata, Error> {
         metadata.caller = self.permit(&metadata, request).await?;
         Ok(metadata)
     }
 
-    /// The view to answer a read from, if the caller may read it.
+    /// Authorizes a read and returns the view to serve it from.
     pub(super) async fn reading(
         &self,
         metadata: &Metadata,
@@ -210,7 +208,7 @@ impl Api {
         Ok(view)
     }
 
-    /// Whether the caller may have it in the state that the view shows.
+    /// Authorizes a request against `view`.
     pub(super) fn judge(
         &self,
         view: &ReadView,
@@ -226,10 +224,10 @@ impl Api {
         Ok(caller)
     }
 
-    /// The user that the call's token stands for. None: it shows none, or nobody needs one.
+    /// Identifies the caller. Returns `None` if there are no credentials or authentication is disabled.
     ///
-    /// Where that was found out when the call began, it is not asked for again: a call that waits may outlive the token that it
-    /// came with. What the user may do is judged by the present revision all the same.
+    /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
+    /// Permissions are still checked at the current auth revision.
     fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
         if let Some(known) = metadata.caller.as_ref().filter(|_| view.guarded) {
             return Ok(Some(Caller { auth_revision: auth::status(&view.view).revision, ..known.clone() }));
@@ -238,7 +236,7 @@ impl Api {
             return Ok(None);
         }
         let Some(token) = &metadata.token else {
-            // Who sends no token is who the certificate says; a wrong one is not made good by it.
+            // The certificate applies only without a token. It never makes up for an invalid one.
             let auth_revision = auth::status(&view.view).revision;
             return Ok(metadata.certified.clone().map(|user| Caller { user, auth_revision }));
         };

@@ -1,6 +1,6 @@
-//! Maintenance.Downgrade: etcd's way back by one minor version, as its clients know it.
+//! Maintenance.Downgrade: etcd's downgrade by one minor version.
 //!
-//! What it moves is etcd's version on the wire, and nothing else: Conclave's own levels are agreed upon by themselves.
+//! It changes only the reported etcd version. Conclave's feature levels are negotiated separately.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -29,7 +29,7 @@ pub(super) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> 
         Err(_) => return Err(Status::new(Code::Unknown, "etcdserver: unknown method")),
     }
     let Version { major, minor, .. } = api.handle.agreed().cluster.ok_or(Error::ClusterVersionUnavailable)?;
-    // Here etcd leaves the patch out.
+    // etcd omits the patch version here.
     let version = format!("{major}.{minor}");
     let response = pb::DowngradeResponse { header: Some(api.current_header()), version };
     Ok(frame::encode(&response))
@@ -42,7 +42,7 @@ async fn validate(api: &Api, version: &str) -> Result<Version, Status> {
     Ok(target)
 }
 
-/// etcd does not tell that there was nothing to cancel.
+/// As in etcd, cancelling succeeds even if no downgrade is in progress.
 async fn cancel(api: &Api, metadata: Metadata) -> Result<(), Status> {
     match propose(api, metadata, entry::Downgrade::default()).await {
         Ok(()) | Err(Error::NoInflightDowngrade) => Ok(()),

@@ -1,4 +1,4 @@
-//! `v3electionpb.Election`: who leads, told to everybody who wants to know.
+//! The `v3electionpb.Election` service: elects and observes leaders.
 
 use std::rc::Rc;
 
@@ -24,8 +24,8 @@ use super::{
 };
 use crate::{error::Error, mvcc::KeyRange, types::Revision};
 
-/// As in etcd, the answer does not say whether the key is still there: a campaigner whose lease ended in the line learns
-/// it when it proclaims.
+/// As in etcd, success does not imply that the key still exists. A candidate whose lease expired while waiting finds
+/// out when it proclaims.
 pub(super) async fn campaign(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let CampaignRequest { name, lease, value } = frame::decode(message)?;
     let who = place::begin(api, who, &name).await.map_err(raw)?;
@@ -44,7 +44,7 @@ pub(super) async fn proclaim(api: &Api, message: Bytes, who: Metadata) -> Result
     Ok(frame::encode(&ProclaimResponse { header: Some(header) }))
 }
 
-/// Of somebody who does not lead any more it is not an error: he has what he wants.
+/// Succeeds even if the caller is no longer the leader.
 pub(super) async fn resign(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let request: ResignRequest = frame::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
@@ -60,8 +60,7 @@ pub(super) async fn leader(api: &Api, message: Bytes, who: Metadata) -> Result<B
     Ok(frame::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
 }
 
-/// Each leader and what it proclaims, in order. What was overtaken while the client did not read may be left out; the
-/// newest never is.
+/// Streams each leader and its proclamations in order. A slow client may miss superseded values, but never the newest.
 pub(super) async fn observe<B>(
     api: &Api,
     mut messages: Messages<B>,
@@ -92,7 +91,7 @@ async fn tell(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
     out.send(frame::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
 }
 
-/// Who leads, or who is the first to do so.
+/// Returns the current leader, or waits for the first one.
 async fn elected(api: &Api, who: &Metadata, name: &Bytes) -> Result<(ResponseHeader, KeyValue), Error> {
     loop {
         let look = async || {

@@ -1,4 +1,4 @@
-//! A RangeResponse written as it is read: each value is copied once, from the store's block into the reply.
+//! Encodes a RangeResponse while reading it, so each value is copied only once from the store's block.
 
 use std::ops::ControlFlow;
 
@@ -18,15 +18,15 @@ use crate::{
     mvcc::{Sink, Summary, VersionRef},
 };
 
-/// Bytes of a piece, more or less: small enough that it is never moved far to grow and that the allocator has one at hand,
-/// large enough to fill several DATA frames.
+/// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA
+/// frames.
 const PIECE: usize = 64 * 1024;
 
-/// A header of four large numbers, one key's numbers, count and more.
+/// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS: usize = 128;
 
-/// Room before a message for what can be known only when it is whole: gRPC's prefix, and the tag and length of the
-/// field that wraps it in a stream.
+/// Bytes reserved before the message for the gRPC prefix and, in a stream, the wrapping field's tag and length. These
+/// are known only at the end.
 const RESERVE: usize = frame::PREFIX + 1 + 5;
 
 // Tags: field number and wire type, from rpc.proto and kv.proto.
@@ -42,14 +42,13 @@ const KV_VERSION: u8 = 4 << 3;
 const KV_VALUE: u8 = 5 << 3 | 2;
 const KV_LEASE: u8 = 6 << 3;
 
-/// A RangeResponse that grows, piece by piece: what was written is never moved. Fields of value zero are left out, as
-/// proto3 wants.
+/// A RangeResponse built in chunks, which are never moved once full. Zero-valued fields are omitted, as in proto3.
 ///
 /// It is charged to the budget as it grows, and stops the read when it cannot grow.
 pub(super) struct RangeReply<'m> {
-    /// The message's beginning, once the piece that is written is another.
+    /// The first chunk, once `buffer` holds a later one.
     first: Option<BytesMut>,
-    /// The pieces between the two.
+    /// The chunks between `first` and `buffer`.
     full: Vec<Bytes>,
     full_bytes: usize,
     full_capacity: usize,
@@ -169,7 +168,7 @@ impl<'m> RangeReply<'m> {
         self.full_bytes + self.buffer.len() - RESERVE
     }
 
-    /// The framed RangeResponse.
+    /// Returns the framed RangeResponse.
     pub(super) fn finish(mut self) -> Result<Framed, Status> {
         let length = self.check_size()?;
         let first = self.first();
@@ -178,7 +177,7 @@ impl<'m> RangeReply<'m> {
         Ok(self.freeze())
     }
 
-    /// The framed RangeStreamResponse around it.
+    /// Returns the response wrapped in a framed RangeStreamResponse.
     pub(super) fn finish_streamed(mut self) -> Result<Framed, Status> {
         let inner = self.check_size()?;
         let wrapper = 1 + encoded_len_varint(inner as u64);

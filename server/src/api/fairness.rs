@@ -1,7 +1,8 @@
-//! No connection takes all the room that there is for writes.
+//! Limits each connection's share of in-flight writes.
 //!
-//! Each may hold a multiple of what is still free (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
-//! switches", 1998). One alone gets four fifths; several that flood come to equal shares; and whoever holds little is let in.
+//! A connection may hold a multiple of the remaining capacity (Choudhury and Hahne, "Dynamic queue length thresholds
+//! for shared-memory packet switches", 1998). A single connection can use four fifths, several heavy ones converge on
+//! equal shares, and light ones are still admitted.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -19,7 +20,7 @@ struct Usage {
     backlog: Backlog,
 }
 
-/// One of them, until it is dropped.
+/// Counts one in-flight write until dropped.
 pub(super) struct Portion {
     of: Appetite,
     bytes: usize,
@@ -36,7 +37,7 @@ impl Appetite {
         &self.0.backlog
     }
 
-    /// `RequestTooManyRequests` for who has its share.
+    /// Admits a write, or returns `RequestTooManyRequests` if the connection has used its share.
     pub(super) fn take(&self, bytes: usize, free: Load) -> Result<Portion, Error> {
         let held = self.0.writes.get();
         if held.writes / TIMES_FREE >= free.writes || held.bytes / TIMES_FREE >= free.bytes {

@@ -1,4 +1,4 @@
-//! gRPC's length-prefixed messages: out of a request body, and into a reply.
+//! Reads and writes gRPC's length-prefixed messages.
 
 use std::{
     io::Read,
@@ -26,15 +26,15 @@ pub(super) const SLICE_BYTES: usize = 128 << 10;
 /// A compression flag and the length in four bytes, big-endian (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub(super) const PREFIX: usize = 5;
 
-/// The messages of a request body, in order.
+/// Reads the messages of a request body.
 ///
-/// A message that lies whole in one DATA frame is handed on as a slice of that frame; one that does not is gathered in
-/// a buffer of its own size. What is held is at most one message of the largest size allowed and one DATA frame.
+/// A message within one DATA frame is returned as a slice of it. Other messages are assembled in a buffer of their
+/// size. Buffering is limited to one maximum-size message plus one DATA frame.
 pub struct Messages<B> {
     body: B,
-    /// What has come and was not taken, if nothing had to be gathered.
+    /// Unconsumed bytes, while no message spans frames.
     chunk: Bytes,
-    /// What has come and was not taken, once a message spans frames. Only one of the two holds anything.
+    /// Unconsumed bytes, once a message spans frames. At most one of `chunk` and this is non-empty.
     gathered: BytesMut,
     max: usize,
     encoding: Option<String>,
@@ -46,7 +46,7 @@ pub struct Messages<B> {
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
-    /// `max` is the size of the largest message taken; `encoding` what the client said in `grpc-encoding`.
+    /// `max` is the maximum message size, and `encoding` the request's `grpc-encoding`.
     pub fn new(body: B, max: usize, encoding: Option<String>, streaming: bool) -> Self {
         let (chunk, gathered) = (Bytes::new(), BytesMut::new());
         Self { body, chunk, gathered, max, encoding, ended: false, streaming, payer: None, held: None }
@@ -57,10 +57,10 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
         Self { payer: Some((Rc::clone(api), connection.clone())), ..self }
     }
 
-    /// The next message; nothing when the client closed its side.
+    /// Polls for the next message. Yields `None` once the client has closed its side.
     ///
     /// # Errors
-    /// As [`Messages::next`].
+    /// See [`Messages::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if let Some(message) = self.take()? {
@@ -85,27 +85,27 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
                         self.push(data);
                     }
                 }
-                // The client reset the stream or the connection broke; nobody reads this answer.
+                // The stream was reset or the connection broke, so this status is never delivered.
                 Some(Err(_)) => return Poll::Ready(Err(Status::new(Code::Canceled, "context canceled"))),
             }
         }
     }
 
-    /// The next message, as soon as all of it is there; nothing at the end.
+    /// Returns the next complete message, or `None` at the end of the body.
     ///
     /// # Errors
-    /// If it is too large, or no message.
+    /// Fails if the message is too large or malformed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Where the messages come from.
+    /// Returns the underlying body.
     pub fn body(&self) -> &B {
         &self.body
     }
 
-    /// The one message of a unary call. As grpc-go, what follows it is not looked at; it is drained, so that the
-    /// stream ends in order instead of by a reset.
+    /// Reads the single message of a unary call. As in grpc-go, further data is ignored. It is drained so that the
+    /// stream closes without a reset.
     pub(super) async fn only(&mut self) -> Result<Bytes, Status> {
         let message = self.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         self.chunk = Bytes::new();
@@ -139,7 +139,7 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
             connection.backlog().record_transfer(data.len());
         }
         if self.gathered.is_empty() {
-            // The length was checked against `max` if it is known by now, so this cannot be made to reserve more.
+            // A known length was already checked against `max`, which bounds this allocation.
             let expected = length(&self.chunk).map_or(0, |len| PREFIX + len);
             self.gathered.reserve(expected.max(self.chunk.len() + data.len()));
             self.gathered.put_slice(&self.chunk);
@@ -190,13 +190,13 @@ impl<B: Body<Data = Bytes> + Unpin> Messages<B> {
     }
 
     fn cut_short(&self) -> Status {
-        // grpc-go maps it for streams and lets it through raw for unary calls.
+        // grpc-go maps this error for streams, but not for unary calls.
         Status::new(if self.streaming { Code::Internal } else { Code::Unknown }, "unexpected EOF")
     }
 }
 
-/// Reads a body to its end and forgets it. A call that is answered while its client still speaks ends by a reset, and a client
-/// that collects a thousand of those is taken for an attacker by hyper, and loses its connection.
+/// Drains a body. Responding while the client is still sending resets the stream, and hyper closes a connection as
+/// abusive after a thousand such resets.
 pub(super) async fn pass_over<B: Body<Data = Bytes> + Unpin>(body: &mut B) {
     while !body.is_end_stream() {
         match std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
@@ -206,7 +206,7 @@ pub(super) async fn pass_over<B: Body<Data = Bytes> + Unpin>(body: &mut B) {
     }
 }
 
-/// What grpc-go says when a client announces a compression that the server does not have.
+/// Returns grpc-go's error for an unsupported compression.
 pub(super) fn no_decompressor(encoding: &str) -> Status {
     let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
     Status::with(Code::Unimplemented, text)
@@ -247,9 +247,9 @@ fn length(held: &[u8]) -> Option<usize> {
     Some(usize::try_from(length).expect("32 bits fit in usize on every platform that this builds for"))
 }
 
-/// A message with its prefix, on its way out: in pieces, since a long one is not gathered in one place first.
+/// An outgoing message with its prefix, in chunks so that a long one need not be contiguous.
 pub(super) struct Framed {
-    /// Nothing when all is taken.
+    /// `None` once all chunks are taken.
     next: Option<Bytes>,
     rest: std::vec::IntoIter<Bytes>,
     /// None for a small message. It leaves with the last piece.
@@ -297,7 +297,7 @@ impl Framed {
         })
     }
 
-    /// Bytes of all pieces that are left.
+    /// Returns the number of remaining bytes.
     pub(super) fn len(&self) -> usize {
         self.next.iter().chain(self.rest.as_slice()).map(Bytes::len).sum()
     }
@@ -309,7 +309,7 @@ impl From<Bytes> for Framed {
     }
 }
 
-/// One message with its prefix.
+/// Encodes a message with its prefix.
 pub fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut buffer = BytesMut::with_capacity(PREFIX + length);
@@ -318,7 +318,7 @@ pub fn encode(message: &impl Message) -> Bytes {
     buffer.freeze()
 }
 
-/// The same of a message that is encoded already.
+/// Adds the prefix to an encoded message.
 pub fn in_frame(message: &Bytes) -> Bytes {
     let mut buffer = BytesMut::with_capacity(PREFIX + message.len());
     put_prefix(&mut buffer, message.len());
@@ -326,17 +326,17 @@ pub fn in_frame(message: &Bytes) -> Bytes {
     buffer.freeze()
 }
 
-/// What stands before a message of so many bytes.
+/// Writes the prefix for a message of `length` bytes.
 pub fn put_prefix(buffer: &mut BytesMut, length: usize) {
     buffer.put_u8(0);
     // A message that does not fit fails `check_length` before it is sent.
     buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }
 
-/// A message of a unary call.
+/// Decodes the message of a unary call.
 ///
 /// # Errors
-/// If it is none.
+/// Fails if the message is malformed.
 pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|_| {
         let text = "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
@@ -344,10 +344,10 @@ pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     })
 }
 
-/// A message of a stream.
+/// Decodes a message of a stream.
 ///
 /// # Errors
-/// If it is none.
+/// Fails if the message is malformed.
 pub fn decode_streamed<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|_| {
         let text = "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data";

@@ -1,4 +1,4 @@
-//! Calls as they come: gRPC's framing, the message of each method, and what stands beside it.
+//! Fuzzes gRPC framing, each method's request, and request headers.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +20,7 @@ pub(crate) use super::jwt::fuzzing::tokens;
 
 const MAX_BYTES: usize = 16 << 10;
 
-/// A body that comes in pieces.
+/// A body that arrives in chunks.
 pub(super) struct Pieces(pub(super) VecDeque<Bytes>);
 
 impl http_body::Body for Pieces {
@@ -36,7 +36,7 @@ impl http_body::Body for Pieces {
     }
 }
 
-/// The first byte chooses the method, the second how long the pieces are, the rest is the body.
+/// The first byte selects the method, the second the chunk size, and the rest is the body.
 pub(crate) fn requests(input: &[u8]) {
     let Some(([method, piece], body)) = input.split_first_chunk() else { return };
     let Some(method) = Method::ALL.get(usize::from(*method)) else { return headers(body) };
@@ -45,7 +45,7 @@ pub(crate) fn requests(input: &[u8]) {
     messages.into_iter().for_each(|message| audit::fuzzing::line(*method, message));
 }
 
-/// The messages, and what was wrong behind the last one.
+/// Returns the messages and any error that followed them.
 fn read(body: &[u8], piece: usize) -> (Vec<Bytes>, Option<String>) {
     let pieces = Pieces(body.chunks(piece).map(Bytes::copy_from_slice).collect());
     let (mut messages, mut read) = (Messages::new(pieces, MAX_BYTES, None, true), Vec::new());

@@ -1,5 +1,5 @@
-//! gRPC's own health service. Only the server as a whole, the empty name, has a state: it serves, unless etcd's gate
-//! `StopGRPCServiceOnDefrag` is on and a client has its store compacted. Calls are answered all the same.
+//! The gRPC health service. Only the whole server (the empty service name) has a status. It reports serving, except
+//! during a defragmentation with etcd's `StopGRPCServiceOnDefrag` feature gate enabled. Calls are still handled then.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use tokio::sync::watch::Sender;
 use super::{Api, body::Outgoing, frame, frame::Messages, status::Status};
 use crate::error::Code;
 
-/// How many calls keep clients away, for all runtimes. Without one in it nobody ever does.
+/// Counts, across all runtimes, the calls that mark the server as not serving. Holds `None` if the feature gate is off.
 #[derive(Clone, Default)]
 pub struct Busy(Option<Arc<Sender<usize>>>);
 
-/// Clients are to stay away until it is dropped.
+/// Marks the server as not serving until dropped.
 pub(super) struct Away(Arc<Sender<usize>>);
 
 impl Busy {
@@ -59,7 +59,7 @@ pub(super) fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     Ok(frame::encode(&HealthListResponse { statuses: [(String::new(), serving)].into() }))
 }
 
-/// Answers at once, and when the state changes; the stream ends when the member stops.
+/// Sends the status immediately and on each change, until the member stops.
 pub(super) async fn watch<B>(api: &Api, mut messages: Messages<B>, out: &Outgoing) -> Result<(), Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin,

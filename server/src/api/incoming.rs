@@ -1,4 +1,4 @@
-//! The body of a request, whoever speaks HTTP on its connection.
+//! A request body from either HTTP implementation.
 
 use std::{
     pin::Pin,
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_http2::Cancelled;
 use http_body::{Body, Frame};
 
-/// It fails if the call is reset, or its connection ends, before all of it has come.
+/// A request body. Reading fails if the stream is reset or the connection closes early.
 pub enum Incoming {
     Own(conclave_http2::Incoming),
     /// HTTP/1, and HTTP/2 under `--http2=hyper`.

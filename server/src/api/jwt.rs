@@ -1,9 +1,8 @@
-//! Signed tokens (RFC 7519), as etcd's `--auth-token jwt,…` makes and reads them: the user's name, the auth revision and when
-//! it ends, signed by one method that the member is told at its start.
+//! JSON Web Tokens (RFC 7519), compatible with etcd's `--auth-token jwt,…`. A token holds the user name, auth revision
+//! and expiry time.
 //!
-//! The method is pinned: what a token says of itself must be that method and chooses nothing, so neither `none` nor a public
-//! key taken for a secret is a way in. Nothing is remembered of a token; a member with the keys knows it, whatever member
-//! signed it. The keys stand in [`keys`].
+//! The signing method is fixed at start-up, and a token's header must match it. This rules out `none` and the use of a
+//! public key as an HMAC secret. Tokens are stateless, so any member with the [`keys`] can verify them.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -26,7 +25,7 @@ pub struct Jwt {
     ttl: Duration,
 }
 
-/// Fields that are not here mean nothing to etcd either, but for `crit`: whoever wrote that insists on being understood.
+/// Other header fields are ignored, as in etcd. `crit` marks mandatory extensions, so tokens with it are rejected.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -37,9 +36,9 @@ struct Header {
 #[derive(Deserialize)]
 struct Claims {
     username: String,
-    /// etcd reads it as it reads every number of JSON.
+    /// etcd parses this as a float, like every JSON number.
     revision: f64,
-    /// Seconds since 1970. Who signs tokens that do not end wants them so.
+    /// Expiry in Unix seconds. A token without it never expires.
     exp: Option<f64>,
     nbf: Option<f64>,
 }
@@ -52,16 +51,16 @@ struct Signed<'a> {
 }
 
 impl Jwt {
-    /// Reads the keys.
+    /// Loads the keys.
     ///
     /// # Errors
-    /// What is wrong with the files, or with the method.
+    /// Fails if a key file or the signing method is invalid.
     pub fn load(config: &JwtConfig) -> Result<Self, String> {
         let keys = Keys::load(config).map_err(|error| format!("--auth-token: {error}"))?;
         Ok(Self { keys, ttl: config.ttl })
     }
 
-    /// A token for a user who showed the password. None: this member has no key to sign with.
+    /// Issues a token for an authenticated user. Returns `None` if this member has no private key.
     pub(super) fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let exp = seconds_now() as u64 + self.ttl.as_secs();
         let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", self.keys.method().name());
@@ -71,7 +70,7 @@ impl Jwt {
         Some(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Who shows the token. None: it is none, it ended, or somebody else signed it.
+    /// Returns the token's user, or `None` if the token is malformed, expired or wrongly signed.
     pub(super) fn verify(&self, token: &[u8]) -> Option<Caller> {
         let token = std::str::from_utf8(token).ok()?;
         let (signed, signature) = token.rsplit_once('.')?;
@@ -88,7 +87,7 @@ impl Jwt {
         if claims.exp.is_some_and(|exp| now >= exp) || claims.nbf.is_some_and(|nbf| now < nbf) {
             return None;
         }
-        // A number that is none saturates, and 0 is older than any revision.
+        // The cast saturates for invalid numbers, and 0 is older than any revision.
         Some(Caller { user: claims.username, auth_revision: claims.revision as u64 })
     }
 }

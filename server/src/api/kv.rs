@@ -27,13 +27,13 @@ use crate::{
 /// The most that a read-only txn collects on a runtime, before it is charged.
 const INLINE_TXN_BYTES: usize = 1 << 20;
 
-/// A reply that came from apply, which knows the revision and nothing of this member, with its whole header.
+/// Extracts a response from apply and completes its header with this member's details.
 macro_rules! headed {
     ($api:expr, $answer:expr, $variant:ident) => {{
         let crate::node::Answer { reply: crate::state::Reply::$variant(mut response), revision, term } = $answer else {
             unreachable!(concat!("apply answers a command with the reply of its kind: ", stringify!($variant)));
         };
-        // A reply that names its revision keeps it: a txn that changed nothing reports the one it began at.
+        // Keep a revision that apply set: a txn that changed nothing reports its starting revision.
         let revision = response.header.as_ref().map_or(revision.0, |header| header.revision);
         response.header = Some($api.header(crate::types::Revision(revision), term));
         response
@@ -69,7 +69,7 @@ pub(super) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) 
     let _portion = metadata.portion(api, size)?;
     let command = command::Kind::PutNumbered(PutNumbered { put: Some(put) });
     let reply = headed!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
-    // Told again it is the revision of the first time.
+    // A deduplicated retry returns the original revision.
     let revision = Revision(reply.header.as_ref().map_or(0, |header| header.revision));
     Ok(frame::encode(&PutNumberedResponse { header: reply.header, key: state::numbered(&prefix, revision) }))
 }
@@ -142,7 +142,7 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     .await
 }
 
-/// The ranges of both branches; a read-only txn holds nothing else.
+/// Returns the ranges of both branches, which are a read-only txn's only operations.
 fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
     request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
         Some(pb::request_op::Request::RequestRange(range)) => Some(range),
@@ -151,7 +151,7 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
 }
 
 fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
-    // A compare over a range looks at every key in it.
+    // A compare over a range reads every key in it.
     if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
         return Effort::Long;
     }
@@ -160,9 +160,8 @@ fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
     efforts.max().unwrap_or(Effort::Lookup)
 }
 
-/// etcd answers a `physical` compaction when the space is free. Here the compaction is complete, for every reader and
-/// for every later hash, at the moment it is applied; the space follows in the background and changes no answer. So
-/// both kinds are answered when applied.
+/// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.
+/// All reads and hashes reflect it from then on; space is reclaimed in the background and affects no response.
 pub(super) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::CompactionRequest = frame::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });

@@ -33,7 +33,7 @@ use crate::{
     types::LeaseId,
 };
 
-/// Renewals of one stream that are asked together; each takes a slot of the mailbox.
+/// Maximum renewals batched from one stream. Each takes a mailbox slot.
 const MAX_RENEWALS: usize = 256;
 
 pub(super) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
@@ -42,13 +42,13 @@ pub(super) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     Ok(frame::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
 }
 
-/// A new lease for a client that brought none.
+/// Grants a lease for a client that supplied none.
 pub(super) async fn grant_any(api: &Api, who: &Metadata, ttl: i64) -> Result<i64, Error> {
     let caller = api.permit(who, &Request::AnyUser).await?;
     Ok(granted(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
 }
 
-/// The lease of a new session.
+/// Grants the lease of a new session.
 pub(super) async fn begin(api: &Api, who: &Metadata, ttl_ms: i64) -> Result<LeaseId, Error> {
     let caller = api.permit(who, &Request::AnyUser).await?;
     Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
@@ -71,11 +71,11 @@ async fn grant_ms(
     caller: Option<Caller>,
     idempotency: Bytes,
 ) -> Result<pb::LeaseGrantResponse, Error> {
-    // Those that are on their way come on top, as many as there may be writes.
+    // In-flight grants are not counted, so the limit can be exceeded by the maximum number of in-flight writes.
     if api.handle.stats().leases.load(Relaxed) >= api.limits.max_leases {
         return Err(Error::TooManyLeases);
     }
-    // Chosen here and carried in the command, so that every member grants the same one.
+    // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
         0 if idempotency.is_empty() => choose_id(),
         0 => crate::state::lease_id_for(caller.as_ref(), &idempotency).0,
@@ -100,7 +100,7 @@ pub(super) async fn revoke(api: &Api, message: Bytes, metadata: Metadata) -> Res
     Ok(frame::encode(&end(api, &metadata, LeaseId(request.id)).await?))
 }
 
-/// Ends a lease, and deletes what hangs on it.
+/// Revokes a lease and deletes its keys.
 pub(super) async fn end(api: &Api, who: &Metadata, id: LeaseId) -> Result<pb::LeaseRevokeResponse, Error> {
     let caller = api.permit(who, &Request::WriteLease(id)).await?;
     let command = command::Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
@@ -114,8 +114,7 @@ pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
     let asked = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
     api.permit(&metadata, &asked).await?;
     let lease = api.handle.lease_remaining(id).await?;
-    // The leader has applied what it tells of; this member may have to catch up before it knows the keys. Others may hang on
-    // the lease by then.
+    // This member may have to catch up with the leader to see the lease's keys. More keys may be attached by then.
     let view = api.reading(&metadata, !request.keys, &asked).await?;
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
@@ -161,7 +160,7 @@ pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     let view = api.handle.linearizable().await?;
     if view.guarded {
         let view = Arc::clone(&view);
-        // The keys of all leases are looked at.
+        // This check reads the keys of all leases.
         let judged = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
         api.readers.run(judged).await??;
     }
@@ -180,16 +179,16 @@ pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     .await
 }
 
-/// Those that are there, which the view says: the leader's clock hears of each grant and revocation a moment after whoever reads
-/// or watches.
+/// Orders the leases in `there` by `by_time`. The view decides which leases exist, because the leader's lease timers
+/// see grants and revocations slightly later than readers and watchers do.
 fn in_order(by_time: Vec<LeaseId>, mut there: BTreeSet<LeaseId>) -> Vec<LeaseId> {
     let mut ids: Vec<_> = by_time.into_iter().filter(|id| there.remove(id)).collect();
     ids.extend(there);
     ids
 }
 
-/// Answers each renewal in turn, until the client has no more. What has arrived together is asked together: a client
-/// renews all its leases on one stream, and each question takes a round among the members.
+/// Responds to renewals in order until the client closes the stream. Renewals that arrive together are batched, because
+/// a client renews all its leases on one stream and each query costs a quorum round.
 pub(super) async fn keep_alive<B>(
     api: &Api,
     mut messages: Messages<B>,
@@ -217,19 +216,19 @@ where
             match api.permit(metadata, &Request::WriteLease(LeaseId(ids[permitted]))).await {
                 Ok(_) => permitted += 1,
                 Err(error) => {
-                    // Those in front of it are renewed and answered, as if they had come alone.
+                    // Earlier renewals in the batch still succeed.
                     ids.truncate(permitted);
                     end = Err(error.into());
                 }
             }
         }
-        // The header is taken before the renewal: a client must not see a revision at which the lease was revoked
-        // already together with the news that it was renewed.
+        // Take the header first, so that a successful renewal never reports a revision at which the lease was already
+        // revoked.
         let header = api.current_header();
         let renewals = ids.iter().map(|id| Box::pin(api.handle.lease_renew(LeaseId(*id)))).collect();
         for (id, ttl_ms) in ids.into_iter().zip(together(renewals).await) {
             api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
-            // A TTL of 0 says that there is no such lease.
+            // A TTL of 0 means that the lease does not exist.
             let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
             out.send(frame::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;
         }
@@ -243,7 +242,7 @@ fn requested(message: Bytes) -> Result<i64, Status> {
     Ok(request.id)
 }
 
-/// All outcomes, in order.
+/// Runs the futures concurrently and returns their outputs in order.
 async fn together<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
     let mut outcomes: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     poll_fn(|cx| {
@@ -264,7 +263,7 @@ async fn together<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
 mod tests {
     use super::*;
 
-    /// A watcher was told of the end of lease 100 and asked at once: the list still had it.
+    /// Lease 100 must not be listed once a watcher could have seen its revocation.
     #[test]
     fn the_view_says_who_is_there() {
         let ids = |ids: &[i64]| ids.iter().copied().map(LeaseId).collect::<Vec<_>>();

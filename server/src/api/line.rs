@@ -1,11 +1,13 @@
-//! Waiting in the line before a lock or an office, until it is one's turn.
+//! Waits in the queue of a lock or election until it is acquired.
 //!
-//! *Invariants*
-//! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is written and
-//!   removed in a task that outlives the call (process test `locks`).
-//! - Nobody is woken by a change that does not concern him (`lines`).
-//! - That it is one's turn is true as of a revision that is newer than the call, since the place was taken by a write of its own.
-//! - As many as [`MAX_WAITING`] stand in lines by way of this member; who comes then is refused at once.
+//! # Invariants
+//!
+//! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is
+//!   written and removed in a task that outlives the call (process test `locks`).
+//! - A waiter is woken only by changes that affect it (`lines`).
+//! - An acquisition is valid at a revision newer than the start of the call, because entering the queue is itself a
+//!   write.
+//! - At most [`MAX_WAITING`] calls wait on this member. Further calls are rejected immediately.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -27,24 +29,24 @@ use crate::{
     types::LeaseId,
 };
 
-/// Calls that may stand in lines at the same time. Each costs a few KB and one of the member's 100,000 watchers.
+/// Maximum number of waiting calls. Each costs a few KB and one of the member's 100,000 watchers.
 pub(super) const MAX_WAITING: usize = 10_000;
 
-/// Room for those who wait, shared by all runtimes of a member.
+/// Creates the semaphore that limits waiters across a member's runtimes.
 #[must_use]
 pub fn seats() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_WAITING))
 }
 
-/// Who wants to stand in which line.
+/// A request to enter a wait queue.
 pub(super) struct Wish {
     pub(super) name: Bytes,
-    /// 0: the server grants one.
+    /// If 0, the server grants a lease.
     pub(super) lease: i64,
-    /// What the key is to hold.
+    /// The value of the waiter's key.
     pub(super) value: Bytes,
     pub(super) of: For,
-    /// Places that are given back by the request that takes this one.
+    /// Waiter keys to release in the same request.
     pub(super) left: Vec<ReleaseRequest>,
     /// The client releases the key if it abandons the acquisition. All attempts of one acquisition agree on this.
     pub(super) client_cleans_up: bool,
@@ -52,9 +54,9 @@ pub(super) struct Wish {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum For {
-    /// One of the places that a session may have in the line.
+    /// One of a session's numbered keys in the queue.
     Place { number: u64, rule: Rule, patience: Patience },
-    /// The turn is only a turn while the key is there.
+    /// An etcd lock, which is acquired only if the key still exists.
     Lock,
     /// A place that was there is given the new value. As in etcd, a candidate whose lease has ended is still answered.
     Office,
@@ -65,12 +67,12 @@ impl For {
         if let Self::Place { rule, .. } = self { rule } else { Rule::Holders(1) }
     }
 
-    /// What the key of the place has behind its lease.
+    /// Returns the part of the waiter key after the lease ID.
     pub(super) fn suffix(self) -> String {
         if let Self::Place { number, rule, .. } = self { suffix(number, rule) } else { String::new() }
     }
 
-    /// As etcd's services answer, or as our own do.
+    /// Converts an error in the style of the calling service, etcd's or Conclave's.
     fn status(self, error: Error) -> Status {
         if matches!(self, Self::Place { .. }) { error.into() } else { raw(error) }
     }
@@ -80,23 +82,23 @@ impl For {
     }
 }
 
-/// It is the caller's turn.
+/// A successful acquisition.
 pub(super) struct Turn {
     pub(super) place: Place,
-    /// As of when the place was taken.
+    /// The header from when the key entered the queue.
     pub(super) entered: pb::ResponseHeader,
-    /// As of when it was its turn.
+    /// The header from the time of acquisition.
     pub(super) reached: pb::ResponseHeader,
 }
 
 type Answer = oneshot::Sender<Result<Turn, Status>>;
 
-/// Waits until it is the caller's turn.
+/// Enters the queue and waits for the acquisition.
 ///
-/// The work is done in a task of its own. If the caller goes, it is not dropped half-way but gives the place back.
+/// The work runs in its own task, so that it can release the key if the call is cancelled.
 pub(super) async fn stand(api: &Rc<Api>, who: Metadata, wish: Wish) -> Result<Turn, Status> {
     let Ok(seat) = Arc::clone(&api.seats).try_acquire_owned() else {
-        // Those who have the seats may wait for these.
+        // Release these keys anyway, because the current waiters may be blocked on them.
         for left in &wish.left {
             place::release(api, &who, left).await?;
         }
@@ -111,14 +113,14 @@ pub(super) async fn stand(api: &Rc<Api>, who: Metadata, wish: Wish) -> Result<Tu
     answered.await.unwrap_or(Err(Error::Stopped.into()))
 }
 
-/// Who goes before an answer comes has no use for it: that it cannot be given matters only where a turn is.
+/// Runs an acquisition. A failure to deliver the result matters only on success, when the key must be cleaned up.
 async fn attend(api: &Rc<Api>, who: &Metadata, mut wish: Wish, mut answer: Answer) {
     let lease = match lease_or_new(api, who, wish.lease).await {
         Ok(lease) => lease,
         Err(status) => return drop(answer.send(Err(status))),
     };
     loop {
-        // Whoever follows the line knows it soon enough.
+        // If the queue is already watched, there is no need to read it.
         let look = !api.lines.is_followed(&wish.name);
         let entry = Entry::new(&wish, lease, look);
         let mut entered = match entry.ask(api, who).await {
@@ -172,10 +174,10 @@ async fn claim(api: &Api, who: &Metadata, wish: &Wish, entered: &mut Entered) ->
     entered.place.take_over(api, who, value.clone()).await
 }
 
-/// Comes back when this member is about to go, and those who wait had better do so at another one.
+/// Completes when this member stops or drains, so that waiters can move to another member.
 async fn sent_away(api: &Api) {
     let (mut stopping, mut draining) = (api.signals.stopping.clone(), api.handle.draining());
-    // A sender that is gone means that the member is gone with it.
+    // A dropped sender means that the member has stopped.
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}
         _ = draining.wait_for(|draining| *draining) => {}

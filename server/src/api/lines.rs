@@ -1,10 +1,11 @@
-//! The lines in which somebody waits by way of this runtime. One watcher follows each, however many wait in it, so that a hand-over costs
-//! the same with two who wait and with ten thousand.
+//! Tracks the wait queues that have waiters on this runtime. One watcher follows each queue, so the cost of passing on
+//! a lock does not depend on the number of waiters.
 //!
-//! *Invariant*: a turn is given as of a revision at which the place was there and the line's rule let it in. After that nothing but its
-//! own end takes the turn away, so no round with the leader is needed.
+//! # Invariants
 //!
-//! *Bounds.* [`MAX_KEYS`] in all lines together; who waits in a line for which there is no room is refused.
+//! - A lock is granted at a revision at which the waiter's key existed and the queue's rule admitted it. Only that
+//!   key's deletion can end the grant, so no round trip to the leader is needed.
+//! - All queues together hold at most [`MAX_KEYS`] keys. Waiters in a queue that does not fit are rejected.
 
 use std::{
     cell::{Cell, RefCell},
@@ -34,24 +35,24 @@ use crate::{
     types::Revision,
 };
 
-/// Keys that are held for all lines of a runtime, about 200 bytes each.
+/// Maximum keys tracked for all queues of a runtime, at about 200 bytes each.
 pub(super) const MAX_KEYS: usize = 100_000;
-/// Places that were given back and that a runtime has not looked at.
+/// Maximum release notifications that a runtime has not processed yet.
 const MAX_RELEASED: usize = 1_024;
-/// How long a line is followed when nobody waits any more: two who take turns need not begin anew each time.
+/// How long an idle queue stays watched, so that two alternating clients do not reload it each time.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// With so many waiting by way of one runtime a line does not run empty while places gather, and for how long they do
+/// The number of waiters on one runtime from which a queue does not run empty during batching, and the batching delay
 /// (`docs/decisions/leases-and-locks.md`).
 const CROWD: usize = 3;
 const GATHER: Duration = Duration::from_millis(1);
 
-/// See the top of this file.
+/// The wait queues watched by one runtime.
 #[derive(Default)]
 pub(super) struct Lines {
     followed: RefCell<BTreeMap<Bytes, Rc<Followed>>>,
     keys: Cell<usize>,
-    /// Until when places gather, if some do.
+    /// The end of the current batching window, if any.
     gathering: Cell<Option<Instant>>,
 }
 
@@ -60,10 +61,10 @@ type Tell = oneshot::Sender<Result<Turn, Error>>;
 #[derive(Default)]
 struct Followed(RefCell<Turns<Tell>>);
 
-/// A place that was given back: its key, and the revision that made it.
+/// A released key and its create revision.
 type Released = (Bytes, Revision);
 
-/// Who follows which line, in all runtimes of the member: what is given back by way of one is known to those who wait by way of another.
+/// The watchers of each queue across all runtimes, so that a release on one runtime reaches waiters on the others.
 #[derive(Debug, Default)]
 pub struct Followers {
     by_prefix: Mutex<BTreeMap<Bytes, Vec<mpsc::Sender<Released>>>>,
@@ -81,7 +82,7 @@ impl Followers {
         told
     }
 
-    /// To be called when a receiver of the line was dropped.
+    /// Must be called after one of the queue's receivers is dropped.
     fn leave(&self, prefix: &Bytes) {
         let mut all = self.lock();
         if let Some(followers) = all.get_mut(prefix) {
@@ -92,7 +93,7 @@ impl Followers {
         }
     }
 
-    /// Whoever is not told now learns it from the log.
+    /// Announces a release, best effort. A watcher that misses it sees the deletion later.
     pub(super) fn release(&self, key: &Bytes, created: Revision) {
         let Some(prefix) = line_of(key) else { return };
         for follower in self.lock().get(prefix).into_iter().flatten() {
@@ -103,16 +104,16 @@ impl Followers {
 
 fn tell(told: Vec<(Tell, Turn)>) {
     for (who, turn) in told {
-        // Who is gone has given up its place.
+        // A dropped receiver means that the waiter gave up.
         let _ = who.send(Ok(turn));
     }
 }
 
 impl Lines {
-    /// Waits until a place is let in by the rule.
+    /// Waits until the queue's rule admits `place`.
     ///
     /// # Errors
-    /// `RequestTooManyRequests` if there is no room for its line, or for its watcher.
+    /// Returns `RequestTooManyRequests` if the key or watcher limit is reached.
     pub(super) async fn wait(
         &self,
         api: &Rc<Api>,
@@ -137,8 +138,8 @@ impl Lines {
         Ok(turn)
     }
 
-    /// Who has just handed a lock on and goes to the end of a crowd is in no hurry: it waits for others who do, so that one
-    /// write of the log serves them all, and none stands between two holders.
+    /// Briefly delays a client that released a lock and rejoins a long queue. Such entries then share one log write,
+    /// and no write delays the next holder.
     pub(super) async fn gather(&self, prefix: &[u8]) {
         if self.followed.borrow().get(prefix).is_some_and(|line| line.0.borrow().waiters() >= CROWD) {
             let until = self.gathering.get().unwrap_or_else(|| Instant::now() + GATHER);
@@ -148,7 +149,7 @@ impl Lines {
         }
     }
 
-    /// Whether that of a name is followed.
+    /// Returns whether the queue of `name` is watched.
     pub(super) fn is_followed(&self, name: &[u8]) -> bool {
         self.followed.borrow().contains_key(&place::line_of(name))
     }
@@ -164,7 +165,7 @@ impl Lines {
             let released = api.followers.join(&prefix);
             let outcome = line.keep_up(&api, &prefix, released).await;
             api.followers.leave(&prefix);
-            // Nobody comes in between: there is no await until it is forgotten.
+            // No waiter can join in between, because there is no await before the removal.
             api.lines.followed.borrow_mut().remove(&prefix);
             api.lines.count(line.0.borrow().places(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);
@@ -180,7 +181,7 @@ impl Lines {
     }
 }
 
-/// Somebody waits; it does so no more when this is dropped.
+/// Deregisters a waiter when dropped.
 struct Here<'f> {
     followed: &'f Followed,
     seat: Seat,
@@ -193,7 +194,7 @@ impl Drop for Here<'_> {
 }
 
 impl Followed {
-    /// Comes back when nobody has waited for a while.
+    /// Keeps the queue up to date until it has been idle for `LINGER`.
     async fn keep_up(&self, api: &Api, prefix: &Bytes, mut released: mpsc::Receiver<Released>) -> Result<(), Error> {
         loop {
             let view = api.handle.read_view();
@@ -205,7 +206,7 @@ impl Followed {
                 tokio::select! {
                     seen = lookout.next() => match seen? {
                         Some((_, event)) => self.change(&api.lines, |turns| see(turns, event))?,
-                        // Something was missed: the line is read again.
+                        // Events were missed, so reload the queue.
                         None => break,
                     },
                     Some((key, created)) = released.recv() => {

@@ -34,7 +34,7 @@ pub(super) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result
     Ok(frame::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
 }
 
-/// Deletes the key, whoever holds it and whatever it is of; that is all that etcd does.
+/// Deletes the key without checking its holder or that it is a lock, as etcd does.
 pub(super) async fn unlock(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let request: UnlockRequest = frame::decode(message)?;
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };

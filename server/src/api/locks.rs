@@ -1,4 +1,4 @@
-//! `conclave.v1.Lock`: locks with fencing tokens, in the lines of etcd's clients.
+//! `conclave.v1.Lock`: locks with fencing tokens, which share their wait queues with etcd clients.
 
 use std::rc::Rc;
 

@@ -1,8 +1,7 @@
-//! One watcher of the member's own: how calls that wait for a change are woken.
+//! An internal watcher, which wakes calls that wait for a change without polling.
 //!
-//! It is a client of the watch hub like any other, so what bounds watchers bounds these, and nobody polls. It may be told
-//! less than a client is: when it is asked to look again, history that it needed is compacted, and the caller reads the
-//! present state instead.
+//! It is an ordinary client of the watch hub and counts against the same limits. If the history it needs is compacted,
+//! it reports a gap, and the caller rereads the current state.
 
 use std::{collections::VecDeque, future::poll_fn};
 
@@ -17,7 +16,7 @@ use crate::{
     watch::{Create, Frame, Input, Outbox, Taken},
 };
 
-/// Which changes are of interest.
+/// The event types to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Of {
     Puts,
@@ -25,8 +24,8 @@ pub(super) enum Of {
     Both,
 }
 
-/// A change, and the header that a watching client would have got with it. Nothing: changes may have been missed, and the
-/// present state has to be read.
+/// An event with its response header. `None` means that events may have been missed, and the caller must reread the
+/// state.
 type Seen = Option<(pb::ResponseHeader, Event)>;
 
 pub(super) struct Lookout<'a> {
@@ -36,7 +35,7 @@ pub(super) struct Lookout<'a> {
 }
 
 impl<'a> Lookout<'a> {
-    /// Watches a range for what comes after a revision.
+    /// Watches `range` for changes after revision `after`.
     pub(super) fn open(api: &'a Api, range: KeyRange, after: Revision, of: Of) -> Result<Self, Error> {
         let stream = Stream::open(api.handle.watch_inbox(), Outbox::new(api.limits.watch_outbox_bytes))?;
         let create = Create {
@@ -55,7 +54,7 @@ impl<'a> Lookout<'a> {
     }
 
     /// # Errors
-    /// `RequestTooManyRequests` if the member has as many watchers as it may have.
+    /// Returns `RequestTooManyRequests` if the member's watcher limit is reached.
     pub(super) async fn next(&mut self) -> Result<Seen, Error> {
         loop {
             if let Some(seen) = self.seen.pop_front() {
@@ -74,7 +73,7 @@ impl<'a> Lookout<'a> {
     }
 
     fn take_in(&mut self, frame: Frame) -> Result<(), Error> {
-        // The body lacks the watch id alone, which there is only one of.
+        // The body lacks only the watch ID, and this stream has a single watcher.
         let response = pb::WatchResponse::decode(frame.body).expect("the hub's own encoding");
         if response.canceled && response.created {
             return Err(Error::RequestTooManyRequests);

@@ -33,7 +33,7 @@ pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         raft_applied_index: status.applied.0,
         errors,
         is_learner: status.learner,
-        // Here nothing is migrated: the schema that clients see is the cluster's.
+        // Conclave migrates no schema, so the storage version is the cluster version.
         storage_version: agreed.cluster.map_or(String::new(), |version| version.to_string()),
         db_size_quota: api.limits.quota_bytes,
         downgrade_info: Some(pb::DowngradeInfo {
@@ -44,7 +44,7 @@ pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     Ok(frame::encode(&response))
 }
 
-/// The client's own deadline may end it before; leadership moves all the same.
+/// The transfer continues even if the client's deadline expires.
 pub(super) async fn move_leader(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = frame::decode(message)?;
     api.handle.move_leader(MemberId(request.target_id)).await?;
@@ -73,7 +73,7 @@ pub(super) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     Ok(frame::encode(&pb::HashResponse { header: Some(header), hash }))
 }
 
-/// The store gives space back by itself; who asks for it has it sooner. Clients are served meanwhile.
+/// Reclaims space sooner than the store would by itself. Clients are served meanwhile.
 pub(super) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::DefragmentRequest = frame::decode(message)?;
     let _away = api.busy.begin();

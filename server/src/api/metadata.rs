@@ -1,4 +1,4 @@
-//! What a client says about its call in headers, and the count that every call ends in.
+//! Parses request metadata, and counts the start and end of each call.
 
 use std::{
     rc::Rc,
@@ -25,26 +25,26 @@ use crate::{
     watch::Crowd,
 };
 
-/// The metadata that this server looks at.
+/// The request metadata that this server uses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Metadata {
-    /// etcd's `hasleader: true`: refuse rather than wait while no leader is known.
+    /// etcd's `hasleader: true`: fail instead of waiting while no leader is known.
     pub(super) require_leader: bool,
     /// `conclave-lock-cleanup: client`: the client releases the key of an acquisition that it abandons.
     pub(super) client_cleans_up: bool,
-    /// Empty, or the key under which a retry of this write finds the first outcome.
+    /// The idempotency key, under which a retry finds the first outcome. Empty if there is none.
     pub(super) idempotency: Bytes,
-    /// What the call shows of who it is. Never written down.
+    /// The auth token. Never logged or stored.
     pub(super) token: Option<HeaderValue>,
-    /// Who that is, where it was found out before the message was read (`door`).
+    /// The caller, if already authenticated (`door`).
     pub(super) caller: Option<Caller>,
-    /// The user that the client's certificate names, if such names count (`--client-cert-auth`).
+    /// The user named by the client certificate, with `--client-cert-auth`.
     pub(super) certified: Option<String>,
-    /// Of a Watch call: the watchers that its connection has already.
+    /// For a Watch call, the connection's watcher count.
     pub(super) crowd: Option<Crowd>,
-    /// Of its connection.
+    /// The connection's in-flight writes.
     pub(super) appetite: Option<Appetite>,
-    /// What the audit log is to know of the call, if there is one.
+    /// The call's audit record, if auditing is enabled.
     pub(super) record: Option<Rc<Record>>,
 }
 
@@ -60,7 +60,7 @@ impl Metadata {
             client_cleans_up: headers.get("conclave-lock-cleanup").is_some_and(|value| value.as_bytes() == b"client"),
             idempotency: idempotency(headers)?,
             token: headers.get("token").or_else(|| headers.get("authorization")).cloned().map(|mut token| {
-                // Whoever prints it sees nothing.
+                // Hides the token from `Debug` output.
                 token.set_sensitive(true);
                 token
             }),
@@ -72,7 +72,7 @@ impl Metadata {
         })
     }
 
-    /// Counts a write of so many bytes as its connection's, for as long as what is returned lives.
+    /// Charges a write of `bytes` to the connection until the returned guard is dropped.
     pub(super) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
         self.appetite.as_ref().map(|appetite| appetite.take(bytes, api.handle.room_for_writes())).transpose()
     }
@@ -93,7 +93,7 @@ fn idempotency(headers: &HeaderMap) -> Result<Bytes, Status> {
     Ok(key)
 }
 
-/// RFC 4648, standard alphabet, with or without padding, as gRPC wants binary metadata read.
+/// Decodes standard base64 (RFC 4648) with optional padding, as gRPC requires for binary metadata.
 fn base64(text: &[u8]) -> Option<Vec<u8>> {
     let unpadded = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
     if unpadded.len() % 4 == 1 {
@@ -145,7 +145,7 @@ pub(super) fn timeout(value: &str) -> Result<Duration, String> {
     Ok(Duration::from_nanos(count.saturating_mul(nanoseconds)))
 }
 
-/// Counts a call as started, and once as handled: with the code it ended in, or as canceled when it is dropped before.
+/// Counts a call once as started and once as handled. A call that is dropped early counts as cancelled.
 pub(super) struct Tally {
     calls: Arc<Calls>,
     method: Method,
@@ -201,7 +201,7 @@ impl Tally {
         }
     }
 
-    /// What etcd logs of a call that took long, and of all when debugging. Neither keys nor values.
+    /// Logs a slow call, or any call at debug level, as etcd does. Keys and values are omitted.
     #[cold]
     fn tell(&self, took: Duration, slow: bool, code: Code) {
         let (time_spent, response_type) =

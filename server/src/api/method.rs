@@ -1,4 +1,4 @@
-//! Every method of the wire contract: one closed list, from which path lookup, metrics and dispatch are made.
+//! The list of all gRPC methods, which drives path lookup, metrics and dispatch.
 
 use super::status::Status;
 use crate::error::Code;
@@ -25,13 +25,13 @@ impl Shape {
 
 macro_rules! methods {
     ($($service:literal { $($variant:ident = $name:literal $shape:ident,)* })*) => {
-        /// A method that clients may call; whether it is built is the handler's answer.
+        /// A gRPC method. Its handler may still report it as unimplemented.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Method { $($($variant,)*)* }
 
         impl Method {
-            /// Every method, in the order of its number.
+            /// All methods, in discriminant order.
             pub const ALL: &[Self] = &[$($(Self::$variant,)*)*];
 
             #[must_use]
@@ -61,7 +61,7 @@ macro_rules! methods {
     };
 }
 
-// The hottest come first: lookup compares in this order.
+// The most frequent methods come first, because lookup compares in this order.
 methods! {
     "etcdserverpb.KV" {
         Range = "Range" Unary,
@@ -167,12 +167,12 @@ methods! {
     }
 }
 
-/// The method at a path, or what grpc-go's server says to a path it does not know.
+/// Returns the method at `path`, or grpc-go's error for an unknown path.
 pub(super) fn lookup(path: &str) -> Result<Method, Status> {
     if let Some(method) = Method::by_path(path) {
         return Ok(method);
     }
-    // As grpc-go: one leading slash goes, the last slash parts service from method.
+    // As in grpc-go, strip one leading slash and split service from method at the last one.
     let Some((service, name)) = path.strip_prefix('/').unwrap_or(path).rsplit_once('/') else {
         return Err(Status::with(Code::Unimplemented, format!("malformed method name: {path:?}")));
     };

@@ -1,31 +1,34 @@
-//! etcd's v3 services, over our own gRPC framing.
+//! Implements etcd's v3 services over Conclave's own gRPC framing.
 //!
-//! One [`Api`] serves one runtime. It takes a request of any path and gives a reply whose shape and texts are those of
-//! etcd 3.7 on grpc-go, to the letter where clients look: status codes, messages, header fields, order of checks. It
-//! holds no state of the store; everything comes through [`crate::node::Handle`] and the views it hands out.
+//! Each runtime has one [`Api`]. Its status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It
+//! holds no store state, and uses only [`crate::node::Handle`] and its views.
 //!
-//! *Invariants*
-//! - Nothing a client sends can panic or be held beyond a bound: messages are cut at `max_request_bytes` plus 512 KiB,
-//!   a stream handler runs only while flow control takes what it makes (`tests::framing::garbage`, `too_large`).
-//! - A reply of a linearizable call comes from a view taken after the call came in (`Handle::linearizable`).
-//! - A read that may be long never runs on a runtime: it goes to the bounded pool of [`readers`], and what comes of it fits
-//!   the memory [`budget`]. So does a short one that meets a long run of deleted keys (process test `calm`).
-//! - While authentication is on, no call tells or does anything before the one door let it through ([`door`];
-//!   process test `auth_matrix`: every method, by users of all kinds).
-//! - A password runs no longer than it must: it is hashed on threads of its own, and no reply, log or entry holds it.
-//! - Every call is in the audit log, if there is one ([`audit`]).
-//! - Every call is counted once as started and once as handled, also when its client goes away (`services::streams_end`).
+//! # Invariants
 //!
-//! *Life of a call*: [`call`] checks what grpc-go checks (method, content type, timeout, path), reads the metadata,
-//! gathers the message ([`frame`]), asks who may ([`door`]) and hands it to the file of its service. A unary handler gives
-//! one framed message; a stream's handler runs inside its reply's body ([`body`]) and needs no task of its own.
+//! - No client input causes a panic or unbounded buffering. Messages are limited to `max_request_bytes` plus 512 KiB,
+//!   and a stream handler runs only while flow control accepts its output (`tests::framing::garbage`, `too_large`).
+//! - A linearizable call reads a view taken after the call arrived (`Handle::linearizable`).
+//! - Potentially long reads run on the bounded pool of [`readers`], never on a runtime, and their results fit the
+//!   memory [`budget`]. This includes short reads that hit a long run of deleted keys (process test `calm`).
+//! - With authentication enabled, no call reveals or changes anything before it is authorized ([`door`]; process test
+//!   `auth_matrix` covers every method and kind of user).
+//! - Passwords are hashed on dedicated threads, and never appear in a response, log or Raft entry.
+//! - Every call reaches the audit log, if it is enabled ([`audit`]).
+//! - Every call is counted once as started and once as handled, even if its client disconnects
+//!   (`services::streams_end`).
 //!
-//! *Life of a lock*: [`lock`], [`locks`] and [`election`] take a [`place`] in the [`line`] that etcd's client library makes of the same
-//! name, as a key; [`lines`] has a [`lookout`] for each line and wakes who is next. A [`session`] holds the place for as long as its
-//! client lives.
+//! # Request path
+//! [`call`] makes grpc-go's checks (method, content type, timeout, path), reads the metadata and the message
+//! ([`frame`]), authorizes it ([`door`]), and dispatches it to its service. A unary handler returns one framed message.
+//! A stream handler runs inside its response [`body`], without a task of its own.
 //!
-//! *Not here*: HTTP endpoints (`http`), who is told what (`watch`), the meaning of requests (`state`, `mvcc`), listeners
-//! and connections (`server`).
+//! # Locks
+//! [`lock`], [`locks`] and [`election`] write a waiter key ([`place`]) into the same wait queue ([`line`]) that etcd's
+//! client library uses. [`lines`] watches each queue ([`lookout`]) and wakes the next waiter. A [`session`] keeps the
+//! key while its client is alive.
+//!
+//! HTTP endpoints are in `http`, event delivery in `watch`, request semantics in `state` and `mvcc`, and listeners in
+//! `server`.
 //!
 //! References: `docs/etcd-compatibility.md`; gRPC's `PROTOCOL-HTTP2.md`; etcd `server/etcdserver/api/v3rpc`.
 
@@ -124,27 +127,28 @@ use crate::{
 /// gRPC's own framing around the largest request (etcd's `grpcOverheadBytes`).
 const OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// What the services need to know about their configuration.
+/// The configuration of the services.
 #[derive(Clone, Debug)]
 pub struct Limits {
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
-    /// The same for all that are nested in one, and how deep they may be.
+    /// Maximum operations in a transaction, including nested ones. `max_txn_depth` limits the nesting.
     pub max_txn_all_ops: usize,
     pub max_txn_depth: usize,
-    /// With so many in the cluster none is granted by way of this member.
+    /// This member rejects grants once the cluster has this many leases.
     pub max_leases: u64,
-    /// As reported by Maintenance.Status; 0 was already replaced by etcd's default, and a negative one is none.
+    /// The quota reported by Maintenance.Status. 0 was already replaced by etcd's default, and a negative value
+    /// disables it.
     pub quota_bytes: i64,
     pub election_timeout: Duration,
-    /// The largest backlog of one watch stream, on top of what HTTP/2 flow control lets out.
+    /// Maximum backlog of one watch stream, beyond the HTTP/2 flow control window.
     pub watch_outbox_bytes: usize,
-    /// Changes of members that would leave a quorum without enough started ones are refused.
+    /// Reject membership changes that would leave too few started members for a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
 }
 
-/// What changes while the services run, told to every stream.
+/// State changes that are broadcast to every stream.
 #[derive(Clone)]
 pub struct Signals {
     /// True once no leader has been known for three election timeouts (etcd's `maxNoLeaderCnt`).
@@ -167,21 +171,21 @@ pub struct Api {
     data_dir: std::path::PathBuf,
     shares: Arc<Shares>,
     rates: Arc<Rates>,
-    /// None: simple tokens are given out.
+    /// `None` if simple tokens are used.
     jwt: Option<Arc<Jwt>>,
     audit: Option<Arc<Audit>>,
     traces: Option<Arc<Traces>>,
     calls: Arc<Calls>,
     signals: Signals,
     busy: Busy,
-    /// Room for those who wait for a lock or an office.
+    /// Limits the number of lock and election waiters.
     seats: Arc<Semaphore>,
     lines: lines::Lines,
     followers: Arc<Followers>,
     certificates: Arc<Certificates>,
 }
 
-/// What the services of all runtimes of a member have in common.
+/// State shared by the services of all runtimes.
 #[derive(Clone)]
 pub struct Common {
     pub limits: Limits,
@@ -191,18 +195,18 @@ pub struct Common {
     pub data_dir: std::path::PathBuf,
     pub shares: Arc<Shares>,
     pub rates: Arc<Rates>,
-    /// None: simple tokens are given out.
+    /// `None` if simple tokens are used.
     pub jwt: Option<Arc<Jwt>>,
-    /// None: nobody wants to know who did what.
+    /// `None` if the audit log is disabled.
     pub audit: Option<Arc<Audit>>,
-    /// None: nobody collects them.
+    /// `None` if tracing is disabled.
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
     pub busy: Busy,
-    /// From [`seats`].
+    /// The waiter limit, created by [`seats`].
     pub seats: Arc<Semaphore>,
     pub followers: Arc<Followers>,
-    /// To be told to operators.
+    /// The loaded certificates, reported by the Admin service.
     pub certificates: Arc<Certificates>,
 }
 
@@ -235,7 +239,7 @@ impl Api {
         }
     }
 
-    /// Whether requests are to have an [`Origin`] among their extensions.
+    /// Returns whether requests need an [`Origin`] extension.
     pub fn wants_origin(&self) -> bool {
         self.audit.is_some() || self.traces.is_some()
     }
@@ -252,9 +256,9 @@ impl Api {
         self.limits.max_request_bytes.saturating_add(OVERHEAD_BYTES)
     }
 
-    /// etcd measures the entry that it would propose: the request inside an envelope with the request's id.
+    /// Checks the request size as etcd does, including the envelope of the proposed entry.
     fn check_size(&self, message_bytes: usize) -> Result<(), Error> {
-        /// Measured with etcd 3.7.1: a header with the id, and tag and length around a request of this size.
+        /// The header with the request ID, plus the request's tag and length. Measured with etcd 3.7.1.
         const ENVELOPE: usize = 18;
         if message_bytes + ENVELOPE > self.limits.max_request_bytes {
             return Err(Error::RequestTooLarge);

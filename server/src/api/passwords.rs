@@ -1,8 +1,8 @@
-//! Passwords: hashed and compared with bcrypt, on threads of their own.
+//! Hashes and verifies passwords with bcrypt on dedicated threads.
 //!
-//! Each takes some 50 ms of a processor, on purpose. So there are few threads for it, a bound on how many wait, and nobody
-//! who may not change users is hashed for. A name that does not exist takes as long as a wrong password, or the time would
-//! tell who exists.
+//! Each operation deliberately takes about 50 ms of CPU, so threads and waiters are limited, and only callers that may
+//! change users can have a password hashed. An unknown user takes as long as a wrong password, so timing does not
+//! reveal which users exist.
 
 use std::{io, sync::OnceLock};
 
@@ -14,22 +14,22 @@ use crate::{
     error::{Code, Error},
 };
 
-/// bcrypt looks at no more, and etcd's refuses what it would cut off.
+/// bcrypt ignores further bytes, and etcd rejects longer passwords.
 const MAX_BYTES: usize = 72;
 
 pub struct Passwords {
     threads: Readers,
     cost: u32,
-    /// Of no password: compared with when there is no user.
+    /// A dummy hash, verified when the user does not exist.
     nobody: std::sync::Arc<OnceLock<String>>,
 }
 
 impl Passwords {
-    /// `cost`: the binary logarithm of bcrypt's rounds, 4 to 31. `threads`: checks under way at a time; one processor's
-    /// worth leaves the others to everybody else.
+    /// Starts the pool. `cost` is the base-2 logarithm of bcrypt's rounds, from 4 to 31. `threads` limits concurrent
+    /// checks, leaving the other CPUs free.
     ///
     /// # Errors
-    /// If a thread cannot be started.
+    /// Fails if a thread cannot be spawned.
     pub fn start(cost: u32, threads: usize) -> io::Result<Self> {
         Ok(Self { threads: Readers::start_named("password", threads)?, cost, nobody: std::sync::Arc::default() })
     }
@@ -56,7 +56,7 @@ impl Passwords {
                 Some(user) => String::from_utf8(user.password_hash.to_vec()).unwrap_or_default(),
                 None => nobodys(),
             };
-            // A hash that cannot be read fits nothing.
+            // A malformed hash matches no password.
             password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && is_somebody
         };
         self.threads.run(work).await

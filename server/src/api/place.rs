@@ -1,7 +1,7 @@
-//! Places in a line, as keys: which requests take them, look at them and give them back.
+//! Creates, reads and releases the waiter keys of a wait queue.
 //!
-//! A line is what etcd's client library makes of a name (`client/v3/concurrency`): the keys below `name/`, one for each
-//! lease, oldest first. So those who call the services and those who use the library on their own stand in one line.
+//! The layout is that of etcd's `client/v3/concurrency`: one key per lease under `name/`, oldest first. Callers of the
+//! services therefore share a queue with users of that library.
 
 use std::{slice, sync::Arc, time::Duration};
 
@@ -31,16 +31,16 @@ use crate::{
     types::Revision,
 };
 
-/// Seconds that a lease lives which the server grants because the client brought none (etcd's `defaultSessionTTL`).
+/// TTL in seconds of a lease granted for a client that supplied none (etcd's `defaultSessionTTL`).
 const OWN_LEASE_TTL: i64 = 60;
 
-/// Between attempts while something is in the way.
+/// Retry delay after a transient error.
 const REST: Duration = Duration::from_millis(100);
 
-/// A key in a line.
+/// A waiter's key in a queue.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// All keys of the line begin with it.
+    /// The prefix of all keys in the queue.
     pub(super) prefix: Bytes,
     pub(super) key: Bytes,
     /// Its create revision: older ones come first.
@@ -52,32 +52,32 @@ pub(super) struct Place {
     pub(super) is_creator: bool,
 }
 
-/// A place that was just taken, or found.
+/// A waiter key that was just created or found.
 pub(super) struct Entered {
     pub(super) place: Place,
     pub(super) header: pb::ResponseHeader,
-    /// Nobody else stood there. If not, whose turn it is is still to be found out.
+    /// The queue had no other key. If false, the holder is not known yet.
     pub(super) alone: bool,
-    /// What the key holds, if the lease had a place already.
+    /// The key's value, if it already existed.
     pub(super) found: Option<Bytes>,
 }
 
-/// The request that takes a place in the line, at its end unless it is there already. Asked twice it is done once.
+/// An idempotent request that appends a key to the queue, unless the key exists.
 pub(super) struct Entry {
     prefix: Bytes,
     key: Bytes,
     lease: i64,
     is_one_of_several: bool,
     txn: pb::TxnRequest,
-    /// What it gives back.
+    /// The keys that the request releases.
     left: Vec<ReleaseRequest>,
-    /// Under which its outcome is remembered.
+    /// The idempotency key.
     once: Bytes,
 }
 
 impl Entry {
-    /// The lease's place; or with `suffix` one of several, which a client may take over from a call of its own that it lost. `look`: find
-    /// out whether anybody else stands there.
+    /// Builds the request for the lease's key. With a suffix, the key is one of several, and a client may take it over
+    /// from its own lost call. `look` also checks for other waiters.
     pub(super) fn new(wish: &Wish, lease: i64, look: bool) -> Self {
         let (prefix, suffix) = (line_of(&wish.name), wish.of.suffix());
         let key = Bytes::from([&prefix[..], hexadecimal(lease).as_bytes(), suffix.as_bytes()].concat());
@@ -106,9 +106,9 @@ impl Entry {
         Ok(Entered { place, header, alone, found: found.map(|kv| kv.value) })
     }
 
-    /// After an attempt whose outcome nobody knows: finds it out, and gives back a place that was taken by it.
+    /// Resolves an attempt with an unknown outcome, and releases any key that it created.
     pub(super) async fn take_back(&self, api: &Api, who: &Metadata, wish: &Wish) {
-        // An error that stays says that nothing was done. What is told again holds nothing that was read.
+        // A permanent error means that nothing was written. A deduplicated response contains no read results.
         if let Ok(Entered { place, .. }) = patiently(async || self.ask(api, who).await).await {
             place.clean_up(api, who, wish).await;
         }
@@ -116,7 +116,7 @@ impl Entry {
 }
 
 impl Place {
-    /// One that a client holds, by its own account.
+    /// Builds the waiter key that a client claims to hold.
     pub(super) async fn resumed(api: &Api, who: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
         let lease = lease_or_new(api, who, leader.lease).await?;
         let (prefix, revision) = (line_of(&leader.name), Revision(leader.rev));
@@ -127,13 +127,13 @@ impl Place {
         mvcc::get(&view.view, &self.key).is_some_and(|kv| kv.create_revision == self.revision.0)
     }
 
-    /// Whether who stands there may still see the line.
+    /// Checks that the caller may still read the queue.
     pub(super) fn check_rights(&self, api: &Api, who: &Metadata, view: &ReadView) -> Result<(), Error> {
         let line = whole(&self.prefix);
         api.judge(view, who, &state::Request::Range { key: &line.key, range_end: &line.range_end }).map(|_| ())
     }
 
-    /// Gives it another value, if it is still held.
+    /// Updates the key's value, if it is still held.
     pub(super) async fn proclaim(&self, api: &Api, who: &Metadata, value: Bytes) -> Result<pb::ResponseHeader, Error> {
         let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
         let txn = pb::TxnRequest {
@@ -146,7 +146,7 @@ impl Place {
     }
 }
 
-/// Deletes the key if it is still the one of that revision; the header says as of when.
+/// Deletes the key if its create revision is still `revision`, and returns the response header.
 pub(super) async fn resign(
     api: &Api,
     who: &Metadata,
@@ -157,12 +157,12 @@ pub(super) async fn resign(
     Ok(commit(api, who, txn, &[]).await?.header.unwrap_or_default())
 }
 
-/// Gives a place back. It succeeded if the place was still there.
+/// Releases a waiter key. The response's `succeeded` is true if the key still existed.
 pub(super) async fn release(api: &Api, who: &Metadata, left: &ReleaseRequest) -> Result<pb::TxnResponse, Error> {
     commit(api, who, leave(left), slice::from_ref(left)).await
 }
 
-/// Who stands first in the line of a name.
+/// Returns the oldest key in the queue of `name`.
 pub(super) async fn head(
     api: &Api,
     who: &Metadata,
@@ -174,10 +174,10 @@ pub(super) async fn head(
     Ok(read(api, view, oldest).await?.kvs.into_iter().next())
 }
 
-/// All keys of a line with the revisions that made them, as of a view.
+/// Returns a queue's keys in `view`, with their create revisions.
 ///
 /// # Errors
-/// `RequestTooManyRequests` if there are more than `most`.
+/// Returns `RequestTooManyRequests` if there are more than `most`.
 pub(super) async fn keys(
     api: &Api,
     view: Arc<ReadView>,
@@ -207,14 +207,14 @@ pub(super) async fn older_keys(
     Ok(older)
 }
 
-/// Who calls, if he may see the line of a name.
+/// Identifies the caller and checks that it may read the queue of `name`.
 pub(super) async fn begin(api: &Api, who: Metadata, name: &[u8]) -> Result<Metadata, Error> {
     let line = whole(&line_of(name));
     let asked = state::Request::Range { key: &line.key, range_end: &line.range_end };
     api.begin(who, &asked).await
 }
 
-/// All keys of a name's line.
+/// Returns the key range of the queue of `name`.
 pub(super) fn line(name: &[u8]) -> KeyRange {
     all_below(&line_of(name))
 }
@@ -224,7 +224,7 @@ pub(super) fn all_below(prefix: &Bytes) -> KeyRange {
     KeyRange::Between { from: range.key, to: range.range_end }
 }
 
-/// A line may be long: it is walked where long reads are.
+/// Reads on the reader pool, because a queue can be long.
 async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let published = api.handle.published().clone();
     let txn = pb::TxnRequest { success: ops([Request::RequestRange(request)]), ..Default::default() };
@@ -237,7 +237,7 @@ pub(super) async fn lease_or_new(api: &Api, who: &Metadata, lease: i64) -> Resul
     if lease == 0 { lease::grant_any(api, who, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
 }
 
-/// Proposes a write by which these places are given back, among other things.
+/// Proposes `txn`, whose effects include releasing the keys in `left`.
 async fn commit(
     api: &Api,
     who: &Metadata,
@@ -249,8 +249,8 @@ async fn commit(
     Ok(headed!(api, answer, Txn))
 }
 
-/// In whose name such a write may be proposed. If all that a holder wrote was answered, then who waits by way of this member
-/// need not wait until it is done.
+/// Validates and authorizes `txn`, and returns the caller. If all of a releasing holder's writes got a response, this
+/// member's waiters may proceed before the release commits.
 async fn hand_on(
     api: &Api,
     who: &Metadata,
@@ -266,7 +266,7 @@ async fn hand_on(
     Ok(caller)
 }
 
-/// Asks again while what is in the way may pass: who waits in a line has time.
+/// Retries transient errors indefinitely, because a waiter has no time limit here.
 pub(super) async fn patiently<T>(mut ask: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match ask().await {
@@ -278,13 +278,13 @@ pub(super) async fn patiently<T>(mut ask: impl AsyncFnMut() -> Result<T, Error>)
     }
 }
 
-/// Whether a write that ended so may have been done all the same.
+/// Returns whether a write that failed with `error` may still have been applied.
 pub(super) fn is_unknown(error: Error) -> bool {
     error.code() == Code::Unavailable && error != Error::Stopped
 }
 
-/// As etcd's services answer what the calls that they make came to: by their client library, which leaves nothing of a
-/// code but its text. What says that this member or the client goes keeps its code.
+/// Converts an error as etcd's lock and election services do: their internal client keeps the text but loses the code.
+/// Shutdown and deadline errors keep their codes.
 pub(super) fn raw(error: Error) -> Status {
     match error {
         Error::Stopped | Error::ContextDeadlineExceeded => error.into(),
@@ -292,7 +292,7 @@ pub(super) fn raw(error: Error) -> Status {
     }
 }
 
-/// What all keys of a name's line begin with.
+/// Returns the key prefix of the queue of `name`.
 pub(super) fn line_of(name: &[u8]) -> Bytes {
     Bytes::from([name, b"/"].concat())
 }

@@ -1,4 +1,4 @@
-//! Quotas of prefixes, as operators set and see them.
+//! Admin calls that set and list prefix quotas.
 
 use bytes::Bytes;
 use conclave_proto::conclave::{
@@ -14,7 +14,7 @@ pub(super) async fn set(api: &Api, message: Bytes, who: Metadata) -> Result<Byte
     let pb::Quota { prefix, max_keys: keys, max_bytes: bytes, max_writes: writes, .. } = quota.unwrap_or_default();
     let set = QuotaSet { prefix: prefix.clone(), keys, bytes, writes, remove };
     api.handle.propose_for(who.caller.clone(), Kind::QuotaSet(set), who.idempotency).await?;
-    // A client that gives up half-way sets it again, and the rest is counted.
+    // If the client cancels while usage is being counted, setting the quota again resumes the count.
     let quota = loop {
         match quotas::get(&api.handle.read_view().view, &prefix) {
             Some(quota) if quota.counted_to.is_some() => {

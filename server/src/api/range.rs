@@ -30,8 +30,8 @@ const INLINE_BYTES: usize = 8 << 20;
 /// The most that one job measures before other reads get the thread.
 const MEASURE_BYTES: usize = 4 << 20;
 
-/// A list this long is read on the runtime: at about 0.2-0.3 µs a key it costs less than two hand-overs to a thread
-/// would delay everybody else's calls. It is also the page size of kube-apiserver, twice.
+/// Lists of up to this many keys are read on the runtime. At 0.2-0.3 µs per key, that costs less than two thread
+/// hand-offs. It is also twice kube-apiserver's page size.
 const INLINE_LIMIT: usize = 1000;
 
 pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
@@ -143,12 +143,12 @@ impl LargeRange {
     }
 }
 
-/// How long a read takes, beside the time that handing it to a thread would take.
+/// The cost of a read, relative to handing it to a thread.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effort {
-    /// No longer.
+    /// No more than the hand-off.
     Lookup,
-    /// No longer, unless many keys were deleted there lately: 100,000 of them take 20 ms to step over.
+    /// No more than the hand-off, unless the range has many recently deleted keys: skipping 100,000 takes 20 ms.
     Scan,
     Long,
 }
@@ -159,7 +159,7 @@ impl Effort {
         let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
         match &query.range {
             KeyRange::One(_) => Self::Lookup,
-            // At the current revision the count index answers; at a past one every key is looked at.
+            // The count index covers only the current revision. A past read visits every key.
             _ if current && query.is_plain() && few => Self::Scan,
             _ => Self::Long,
         }

@@ -1,6 +1,6 @@
-//! How often may be written below prefixes that have a quota of writes: a bucket for each, as users have ([`super::shares`]).
+//! Limits the write rate of prefixes that have a write quota, with a token bucket for each (see [`super::shares`]).
 //!
-//! Each member counts for itself. The table is looked at once a second, so a quota is in force that much after it was set.
+//! Each member counts separately. Quotas are reloaded once a second, so a change takes up to that long to apply.
 
 use std::{
     collections::BTreeMap,
@@ -19,13 +19,13 @@ use crate::{error::Error, mvcc::ReadView, quotas, state::Request};
 
 const LOOK_MS: u64 = 1_000;
 
-/// What the services of a member share.
+/// A member's per-prefix rate limiters.
 #[derive(Debug)]
 pub struct Rates {
     began: Instant,
-    /// When the table is looked at next, in ms since then.
+    /// The time of the next reload, in milliseconds since `began`.
     look_ms: AtomicU64,
-    /// Some prefix has one.
+    /// Whether any prefix has a write quota.
     any: AtomicBool,
     buckets: Mutex<BTreeMap<Bytes, (u32, Bucket)>>,
 }
@@ -38,10 +38,10 @@ impl Default for Rates {
 }
 
 impl Rates {
-    /// Counts what a request writes. A transaction is let in whole or not at all, so it may take more than is left.
+    /// Charges a request's writes. A transaction is admitted as a whole, so it may overdraw a bucket.
     ///
     /// # Errors
-    /// `PrefixBusy`.
+    /// Returns `PrefixBusy` if a bucket is empty.
     pub(super) fn take(
         &self,
         view: impl FnOnce() -> std::sync::Arc<ReadView>,
@@ -86,7 +86,7 @@ impl Rates {
     }
 }
 
-/// One key for each operation that writes; of a transaction those of both branches.
+/// Collects one key per write operation, from both branches of a transaction.
 fn written<'r>(request: &Request<'r>, keys: &mut Vec<&'r [u8]>) {
     match request {
         Request::Put(r) | Request::PutBelow(r) => keys.push(&r.key),

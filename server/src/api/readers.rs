@@ -1,4 +1,4 @@
-//! A few threads for reads that may take long, so that a large list does not delay everybody's small gets.
+//! A thread pool for long reads, so that a large list does not delay small gets.
 
 use std::{io, thread};
 
@@ -7,8 +7,8 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 
-/// Reads that wait for a thread. Each is a waiting client call, so this is a bound on clients' patience rather than on
-/// memory: 1,000 lists of 10 ms are five seconds of work for two threads, etcd's request timeout.
+/// Maximum queued reads. This bounds latency more than memory: 1,000 lists of 10 ms take two threads five seconds,
+/// which is etcd's request timeout.
 const QUEUE: usize = 1024;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -36,15 +36,15 @@ impl Readers {
         Ok(Self { queue })
     }
 
-    /// Runs `work` on a thread of the pool. Refused when too many wait already; skipped when the caller has gone.
+    /// Runs `work` on the pool, unless the caller is cancelled first.
     ///
     /// # Errors
-    /// If it was refused, or the member stops.
+    /// Fails if the queue is full or the member is stopping.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let (answer, answered) = oneshot::channel();
         let job: Job = Box::new(move || {
             if !answer.is_closed() {
-                // The caller may go while the work runs: then nobody waits for what it found.
+                // The caller may be cancelled while the work runs.
                 let _ = answer.send(work());
             }
         });

@@ -1,4 +1,4 @@
-//! `conclave.v1.Session`: a client says by a stream that it lives, and what hangs on its session stays.
+//! `conclave.v1.Session`: a stream of heartbeats keeps a client's session and its keys alive.
 
 use std::{
     future::Future,
@@ -22,20 +22,20 @@ use crate::{
 /// How often a stream checks whether its lease was revoked. The check is one local read.
 const REVOCATION_CHECK: Duration = Duration::from_millis(500);
 
-/// A stream that holds a session. When it is dropped the stream broke, unless it was closed before.
+/// A stream that holds a session. Dropping it before the session is closed counts as a broken stream.
 struct Held {
     api: Rc<Api>,
     session: LeaseId,
     stream: u64,
     began: Instant,
-    /// In ms since the stream began.
+    /// Times are in milliseconds since `began`.
     hold: Hold,
     is_over: bool,
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // A member that stops sends its clients elsewhere: they live.
+        // If this member is stopping, the client is still alive and will reconnect elsewhere.
         if self.is_over || *self.api.signals.stopping.borrow() || self.api.handle.is_draining() {
             return;
         }
@@ -49,7 +49,7 @@ impl Drop for Held {
     }
 }
 
-/// When the renewal was asked for, and the lease's TTL; none: it is over.
+/// When the renewal was requested, and the lease's TTL, or `None` if it has ended.
 type Renewed = (u64, Result<Option<i64>, Error>);
 
 impl Held {
@@ -110,7 +110,7 @@ where
                 match frame::decode_streamed::<HoldRequest>(message)?.request {
                     Some(Request::Beat(beat)) => {
                         out.send(frame::encode(&held.answer(beat.number))).await;
-                        // Only a holder that is heard of has its session renewed: it may be asleep with its stream open.
+                        // Renew only on a heartbeat, because a suspended client may keep its stream open.
                         if renewal.is_terminated() && held.now_ms() >= held.hold.renew_ms() {
                             renewal.set(held.renewal());
                         }
@@ -147,7 +147,7 @@ where
     }
 }
 
-/// A new session, or one that is held by another stream from now on. It may be over already.
+/// Creates a session, or attaches this stream to an existing one, which may have ended.
 async fn begin(api: &Rc<Api>, who: &Metadata, open: &Open) -> Result<Held, Status> {
     let Open { session, stream, ttl_ms, grace_ms, delay_ms } = *open;
     let terms = Terms::new(ttl_ms, grace_ms, delay_ms)

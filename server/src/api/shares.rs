@@ -1,7 +1,6 @@
-//! How often each user may ask: a bucket for each, which holds what a second allows and fills steadily.
+//! Limits each user's request rate with a token bucket that holds one second's allowance.
 //!
-//! What keeps leases alive takes nothing: who is slowed down still keeps what it holds. While authentication is off nobody is
-//! known, and nobody is counted.
+//! Lease renewals are exempt, so a throttled user keeps its leases. No limit applies while authentication is disabled.
 
 use std::{
     collections::HashMap,
@@ -11,18 +10,18 @@ use std::{
 
 use crate::error::Error;
 
-/// Buckets of users who have asked lately; above it those that are full again are forgotten.
+/// At this many buckets, the full ones are evicted.
 const MANY: usize = 10_000;
 
-/// What the services of a member share.
+/// A member's per-user rate limiters.
 #[derive(Debug)]
 pub struct Shares {
-    /// None: as often as they like.
+    /// `None` means unlimited.
     per_second: Option<f64>,
     buckets: Mutex<HashMap<String, Bucket>>,
 }
 
-/// What may still be taken now.
+/// A token bucket.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bucket {
     left: f64,
@@ -49,16 +48,16 @@ impl Bucket {
 }
 
 impl Shares {
-    /// 0: as often as they like.
+    /// A rate of 0 means unlimited.
     #[must_use]
     pub fn new(per_second: u32) -> Self {
         Self { per_second: (per_second > 0).then_some(per_second.into()), buckets: Mutex::default() }
     }
 
-    /// Counts one request of a user who exists.
+    /// Charges one request to an existing user.
     ///
     /// # Errors
-    /// `RequestTooManyRequests` for who asks more often.
+    /// Returns `RequestTooManyRequests` if the user exceeds the rate.
     pub(super) fn take(&self, user: &str, now: Instant) -> Result<(), Error> {
         let Some(per_second) = self.per_second else { return Ok(()) };
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,5 @@
-//! What backups are made of: the whole state of this member as etcd's file (`Maintenance.Snapshot`) or as an archive
-//! (`Admin.Archive`), and the entries that were applied to it (`Admin.Log`).
+//! Serves backup data: an etcd snapshot (`Maintenance.Snapshot`), a Conclave snapshot (`Admin.Archive`), and applied
+//! log entries (`Admin.Log`).
 
 use bytes::Bytes;
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
@@ -30,7 +30,7 @@ where
 {
     let _: pb::SnapshotRequest = frame::decode_streamed(messages.only().await?)?;
     let mut backup = api.handle.backup(format)?;
-    // Of the store, as etcd's clients know versions.
+    // The storage version, as an etcd version number.
     let version = api.handle.agreed().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
     while let Some((blob, remaining_bytes)) = backup.pieces.recv().await {

@@ -1,4 +1,4 @@
-//! How a call ended, in gRPC's words, and how that looks in headers.
+//! gRPC statuses and their header encoding.
 
 use std::borrow::Cow;
 
@@ -42,7 +42,7 @@ impl Status {
         }
     }
 
-    /// How a call ended, by the headers or trailers of its reply; nothing if it succeeded, or they do not say.
+    /// Parses the status from a response's headers or trailers. Returns `None` if it is OK or absent.
     #[must_use]
     pub fn read(headers: &HeaderMap) -> Option<Self> {
         let said = headers.get(GRPC_STATUS)?;
@@ -52,12 +52,12 @@ impl Status {
         (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text) })
     }
 
-    /// What a service that is part of the wire contract but not built yet answers.
+    /// Returns the status for a method that is not implemented.
     pub(super) fn not_built(what: &str) -> Self {
         Self::with(Code::Unimplemented, format!("conclave: {what} is not available in this version"))
     }
 
-    /// The trailers of a call that ended so.
+    /// Encodes this status as trailers.
     #[must_use]
     pub fn trailers(&self) -> HeaderMap {
         let mut trailers = HeaderMap::with_capacity(2);

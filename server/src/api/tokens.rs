@@ -1,6 +1,7 @@
-//! Simple tokens: letters that nobody can guess, a point, and the index of the log entry that gave them out.
+//! Simple tokens: random letters, a dot, and the index of the log entry that issued the token.
 //!
-//! The form is etcd's, with more letters: 24 of 52 are 136 bits. Only the letters' hash is proposed and remembered.
+//! The format is etcd's with more letters: 24 from an alphabet of 52 give 136 bits. Only their hash is proposed and
+//! stored.
 
 use rand::seq::IndexedRandom;
 use ring::digest::{SHA256, digest};
@@ -19,12 +20,12 @@ pub(super) fn draw() -> (String, TokenHash) {
     (random, hash)
 }
 
-/// What a client is given, once the entry stands at `index`.
+/// Formats the token for the entry at `index`.
 pub(super) fn whole(random: &str, index: LogIndex) -> String {
     format!("{random}.{}", index.0)
 }
 
-/// What members know a token by. None: it has another form than any token.
+/// Returns a token's hash and index, or `None` if it is malformed.
 pub(super) fn parse(token: &[u8]) -> Option<(TokenHash, LogIndex)> {
     let (random, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
     let canonical = !index.is_empty() && index.bytes().all(|digit| digit.is_ascii_digit());

@@ -1,8 +1,8 @@
-//! Watch: a client's requests go to the hub, and what the hub has for the client comes back.
+//! The Watch service: passes requests to the watch hub and streams its responses back.
 //!
-//! The handler runs inside the body of its reply, so it looks at requests and frames only as fast as the client reads.
-//! A client that stops reading is then held by flow control in both directions; what the hub has for it stays in the
-//! outbox, whose bound turns its watchers into lagging ones.
+//! The handler runs inside its response body, so it advances only as fast as the client reads. Flow control stalls both
+//! directions for a client that stops reading. Its events stay in the bounded outbox, and its watchers start lagging
+//! when that is full.
 
 use std::{mem, sync::Arc, task::Poll};
 
@@ -30,16 +30,16 @@ use crate::{
     watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
 };
 
-/// Each is looked for with each change.
+/// Maximum ranges per watcher. Each is matched against every change.
 const MAX_RANGES: usize = 1_000;
 
-/// Frames are gathered into chunks of about this size (measured: a quarter less CPU an event than one by one).
+/// Frames are batched into chunks of about this size, which saves a measured quarter of the CPU per event.
 const CHUNK: usize = 64 * 1024;
 
 /// A body this large is sent as it is instead of being copied into a chunk: several watchers may share it.
 const COPY_BELOW: usize = 16 * 1024;
 
-/// One stream as the hub knows it. Whatever ends the handler, the hub is told.
+/// A stream registered with the hub. Dropping it deregisters it.
 pub(super) struct Stream<'a> {
     inbox: &'a Inbox,
     pub(super) id: StreamId,
@@ -53,7 +53,7 @@ impl<'a> Stream<'a> {
         Ok(stream)
     }
 
-    /// The hub being so far behind that it takes no more requests ends the stream; the client opens another.
+    /// Fails if the hub's inbox is full. That ends the stream, and the client opens another.
     pub(super) fn send(&self, input: Input) -> Result<(), Error> {
         if self.inbox.send(input) { Ok(()) } else { Err(Error::RequestTooManyRequests) }
     }
@@ -65,7 +65,7 @@ impl Drop for Stream<'_> {
     }
 }
 
-/// What a client asks of its stream, whichever service it came by.
+/// A request from either Watch service.
 pub(super) enum Asked {
     Create {
         watch: pb::WatchCreateRequest,
@@ -74,7 +74,7 @@ pub(super) enum Asked {
     },
     Cancel(i64),
     Progress,
-    /// As etcd: what it does not know it passes over.
+    /// An unknown request, which is ignored as in etcd.
     Nothing,
 }
 
@@ -128,8 +128,8 @@ where
     let mut listening = true;
     loop {
         let step = std::future::poll_fn(|cx| {
-            // Requests first, so that a cancel is not kept waiting behind a long backlog. While the hub keeps frames
-            // back for this stream no more requests are taken: their answers would have nowhere to go.
+            // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
+            // frames back for this stream, because their responses would not fit.
             if listening && !stream.outbox.is_held() {
                 match messages.poll_next(cx) {
                     Poll::Ready(Ok(Some(message))) => return Poll::Ready(Ok(Step::Request(message))),
@@ -177,7 +177,8 @@ async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, asked: Ask
     }
 }
 
-/// Why the client may not watch this, in the words of etcd's clients. The ranges are judged as the client sent them.
+/// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
+/// sent them.
 async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
     // Of two mistakes etcd names this one.
     if start_revision < 0 {
@@ -197,7 +198,7 @@ async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[
     None
 }
 
-/// An empty key means from the smallest one.
+/// An empty key means the smallest key.
 fn from(key: &Bytes) -> &[u8] {
     if key.is_empty() { &[0] } else { key }
 }

@@ -1,5 +1,5 @@
-//! Every change of the table. All that can fail is found before anything is written; what was changed makes the next auth
-//! revision, and what changes nothing makes none.
+//! Changes to the auth table. Each is validated before any write. A change increments the auth revision, and a no-op
+//! does not.
 
 use bytes::Bytes;
 use conclave_proto::authpb::{Permission, permission::Type};
@@ -14,7 +14,7 @@ use crate::{
     error::Error,
 };
 
-/// Makes the next auth revision.
+/// Increments the auth revision.
 fn bump(batch: &mut Batch) -> u64 {
     let mut status = status(batch);
     status.revision += 1;
@@ -22,7 +22,7 @@ fn bump(batch: &mut Batch) -> u64 {
     status.revision
 }
 
-/// Authentication is on from the next entry. Nobody is locked out: there is a root.
+/// Enables authentication from the next entry. Requires a root user, to prevent a lockout.
 pub fn enable(batch: &mut Batch) -> Result<(), Error> {
     let mut status = status(batch);
     if status.enabled {
@@ -36,7 +36,7 @@ pub fn enable(batch: &mut Batch) -> Result<(), Error> {
     Ok(())
 }
 
-/// Everybody may do everything. The tokens that were given out are worth nothing, also when it is enabled again.
+/// Disables authentication. Existing tokens stay invalid even if it is enabled again.
 pub fn disable(batch: &mut Batch) {
     let mut status = status(batch);
     if status.enabled {
@@ -72,14 +72,14 @@ pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
 
 pub fn set_password(batch: &mut Batch, name: &str, password_hash: &Bytes) -> Result<(), Error> {
     let user = user(batch, name).ok_or(Error::UserNotFound)?;
-    // Who has no password gets none: this is no way around the certificate.
+    // A user without a password must not gain one, which would bypass the certificate.
     let password_hash = if user.no_password { Bytes::new() } else { password_hash.clone() };
     let since = bump(batch);
     put_user(batch, name, &User { password_hash, since, ..user });
     Ok(())
 }
 
-/// The role `root` may be given before it is made.
+/// The `root` role can be granted before it is created.
 pub fn grant_role(batch: &mut Batch, name: &str, granted: &str) -> Result<(), Error> {
     let mut user = user(batch, name).ok_or(Error::UserNotFound)?;
     if granted != ROOT && role(batch, granted).is_none() {
@@ -106,7 +106,7 @@ pub fn revoke_role(batch: &mut Batch, name: &str, revoked: &str) -> Result<(), E
     Ok(())
 }
 
-/// True if the user had it.
+/// Removes a role, and returns whether the user had it.
 fn take_role(user: &mut User, role: &str) -> bool {
     let before = user.roles.len();
     user.roles.retain(|had| had != role);
@@ -125,7 +125,7 @@ pub fn add_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes the role from everybody who has it, too.
+/// Deletes a role and revokes it from all users.
 pub fn delete_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
     if name == ROOT && status(batch).enabled {
         return Err(Error::InvalidAuthMgmt);
@@ -142,7 +142,7 @@ pub fn delete_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// A permission for the same range is replaced, whatever it gave before.
+/// Grants a permission, replacing any for the same range.
 pub fn grant_permission(batch: &mut Batch, name: &str, permission: Option<&Permission>) -> Result<(), Error> {
     let permission = permission.ok_or(Error::PermissionNotGiven)?;
     if !is_range(&permission.key, &permission.range_end) || Type::try_from(permission.perm_type).is_err() {
@@ -173,15 +173,15 @@ pub fn revoke_permission(batch: &mut Batch, name: &str, key: &[u8], range_end: &
     Ok(())
 }
 
-/// Keys that a permission can be for: one, those up to an end above it, or all from it on.
+/// Returns whether this is a valid permission range: a single key, a non-empty range, or an open-ended range.
 fn is_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
 }
 
-/// Whether a token may be given to who showed a password as of `checked`.
+/// Checks that a token may be issued to a user whose password was verified at auth revision `checked`.
 ///
 /// # Errors
-/// `AuthOldRevision`: the password is another one since, so it has to be shown again.
+/// Returns `AuthOldRevision` if the password has changed since and must be verified again.
 pub fn may_authenticate(read: &impl Read, name: &str, checked: u64) -> Result<(), Error> {
     if !status(read).enabled {
         return Err(Error::AuthNotEnabled);

@@ -1,19 +1,19 @@
-//! Permissions that overlap, touch and repeat each other, against each key by itself.
+//! Fuzzes overlapping, adjacent and duplicate permissions against a per-key model.
 
 use conclave_proto::authpb::{Permission, permission::Type};
 
 use super::{Access, Rights};
 
-/// Short enough that all keys can be tried.
+/// The alphabet size, small enough to try all keys.
 const LETTERS: u8 = 3;
 
-/// Each three bytes are a permission, or a question.
+/// Interprets every three bytes as a grant or a query.
 pub(crate) fn rights(input: &[u8]) {
     let mut rights = Rights::default();
     let mut given = Vec::new();
     for range in input.chunks_exact(3).take(64) {
         let (key, end) = (key(range[0]), range_end(range[1]));
-        // No other range is ever granted, and of no other is there an answer to all keys.
+        // Empty ranges are never granted, and the per-key model does not apply to them.
         if !end.is_empty() && end != [0] && key >= end {
             continue;
         }
@@ -29,7 +29,7 @@ pub(crate) fn rights(input: &[u8]) {
             given.push((key, end));
             continue;
         }
-        // The least key that is not in a range is where one of them ends, or where this one begins.
+        // The smallest uncovered key is the end of a granted range or the start of the queried one.
         let asked = |one: &[u8]| holds(&key, &end, one);
         let ends = given.iter().map(|(from, to)| if to.is_empty() { [from, &[0][..]].concat() } else { to.clone() });
         let covered = ends
@@ -40,7 +40,7 @@ pub(crate) fn rights(input: &[u8]) {
     }
 }
 
-/// Up to two letters, of which the lowest is the one that an end of all keys is written with.
+/// Returns a key of up to two letters. The alphabet includes the zero byte, which marks an open range end.
 fn key(byte: u8) -> Vec<u8> {
     let (first, second) = (byte % LETTERS, byte / LETTERS % (LETTERS + 1));
     if second == LETTERS { vec![first] } else { vec![first, second] }
@@ -50,7 +50,7 @@ fn range_end(byte: u8) -> Vec<u8> {
     if byte < 64 { Vec::new() } else { key(byte) }
 }
 
-/// As requests say it: no end is the one key, a zero byte the end of all.
+/// As in requests, an empty end means a single key, and a zero byte means no upper bound.
 fn holds(from: &[u8], to: &[u8], key: &[u8]) -> bool {
     match to {
         [] => key == from,

@@ -1,26 +1,25 @@
-//! Who may do what: the replicated table of users, roles and permissions, and the rules by which it is read.
+//! Stores and evaluates the replicated users, roles and permissions.
 //!
-//! A *user* has a password, or none, and *roles*; a role has *permissions*, each for a key or a range of keys, to read, to
-//! write, or both. Whoever has the role `root` may do everything. Each change of the table makes the next *auth revision*:
-//! what was decided by an earlier one is judged anew.
+//! A *user* has an optional password and *roles*. A role has *permissions* to read or write a key or range; the `root`
+//! role has full access. Each change increments the *auth revision*, and decisions made at an earlier revision are
+//! checked again.
 //!
-//! *Invariants*
-//! - The table is changed by apply alone, in the batch of the entry, so all members judge alike (`state` script `auth`).
-//! - A range is permitted if the *union* of what the user's roles permit covers all of it, and by nothing less
-//!   (`rights` tests against single keys).
-//! - Nothing here is held in memory beside the engine: rights are read from the state that they protect, so there is no
-//!   cache that could be older or newer than it.
-//! - No password and no token is here, only what they are recognised by ([`User::password_hash`], [`Tokens`]).
-//! - A token is good for the user as it was when the token was given out: another password, or another user of the same
-//!   name, ends it (`tokens` tests).
+//! # Invariants
 //!
-//! *Life of a token*: the password is checked where it came in → the entry carries a hash of the token's random part →
-//! every member that applies it knows the token ([`Tokens`]) → each use moves its end → it is forgotten when nobody used
-//! it for its time to live, or when the member stops. Its client then shows the password again.
+//! - Only apply changes the table, in the entry's batch, so all members decide alike (`state` script `auth`).
+//! - A range is permitted exactly when the *union* of the user's permissions covers it (`rights` tests against single
+//!   keys).
+//! - Permissions are never cached. They are read from the same state that they protect.
+//! - Passwords and tokens are stored only as hashes ([`User::password_hash`], [`Tokens`]).
+//! - Changing a password or recreating a user invalidates that user's tokens (`tokens` tests).
 //!
-//! *Not here*: what a request needs, and what is on a lease (`state::authorize`); hashing and signing (`api`).
+//! # Token lifecycle
+//! The receiving member checks the password and proposes the hash of the token's random part. Each member that applies
+//! the entry adds it to its [`Tokens`]. Every use extends the token. It is dropped after being idle for its TTL, or
+//! when the member stops, and the client then authenticates again.
 //!
-//! References: etcd's `server/auth` for behaviour that clients can see.
+//! `state::authorize` decides which permissions a request needs, including for a lease's keys. `api` hashes and signs.
+//! Client-visible behaviour follows etcd's `server/auth`.
 
 mod change;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -37,5 +36,5 @@ pub use rights::{Access, Rights};
 pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
 pub use tokens::{Issued, TokenHash, Tokens};
 
-/// The user without whom nothing is enabled, and the role that may do everything.
+/// The name of the user required to enable authentication, and of the role with full access.
 pub const ROOT: &str = "root";

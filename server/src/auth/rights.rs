@@ -1,4 +1,4 @@
-//! What a user may read and write: the union of its roles' permissions.
+//! A user's effective permissions: the union of those of its roles.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -13,7 +13,7 @@ pub enum Access {
     Write,
 }
 
-/// The ranges that a user may read, or write, joined where they touch.
+/// The ranges that a user may read, or write, with adjacent ranges merged.
 #[derive(Clone, Debug, Default)]
 pub struct Rights {
     spans: BTreeMap<Vec<u8>, End>,
@@ -23,12 +23,12 @@ pub struct Rights {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Vec<u8>),
-    /// Behind all keys.
+    /// No upper bound.
     Open,
 }
 
 impl End {
-    /// As requests and permissions say it: nothing is the one key, a zero byte is to the end of all keys.
+    /// Parses a `range_end`: empty means a single key, and a zero byte means no upper bound.
     fn parse(key: &[u8], range_end: &[u8]) -> Self {
         match range_end {
             [] => Self::Before([key, &[0]].concat()),
@@ -46,7 +46,7 @@ impl End {
 }
 
 impl Rights {
-    /// All that the user's roles give. A role that is gone gives nothing.
+    /// Collects the permissions of the user's roles, skipping deleted roles.
     #[must_use]
     pub fn of(read: &impl Read, user: &User, access: Access) -> Self {
         let mut rights = Self::default();
@@ -84,16 +84,16 @@ impl Rights {
         self.spans.insert(from, to);
     }
 
-    /// Whether all of a range is permitted. `range_end` is taken as the client sent it.
+    /// Returns whether the whole range is permitted. `range_end` is as the client sent it.
     ///
-    /// A range whose end is at or below its key holds nothing; as in etcd, it is permitted where its key is.
+    /// As in etcd, an empty range (its end at or below its key) is permitted if its key is.
     #[must_use]
     pub fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.around(key).is_some_and(|end| *end >= End::parse(key, range_end))
     }
 
-    /// Up to where everything from a key on is permitted, exclusive; `Some(None)` is to the end of all keys, None is that the
-    /// key itself is not.
+    /// Returns the exclusive end of the permitted span containing `key`. `Some(None)` means no upper bound, and `None`
+    /// that `key` is not permitted.
     #[must_use]
     pub fn reach(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.around(key).map(|end| match end {

@@ -1,9 +1,11 @@
-//! The records: one that says how authentication stands, one a user, one a role.
+//! The auth records: one status, one per user and one per role.
 //!
-//! Values, version 1, numbers as varints, strings and bytes with their length in front. Of the status: a byte that is 1
-//! while authentication is on, the auth revision, and the revision since which tokens count. Of a user: a byte that is 1 if
-//! it has no password, the revision that made it or its password, the password's hash, the number of roles, the roles in
-//! order. Of a role: the number of permissions; for each its type, key and range end, in the order of keys.
+//! In version 1, integers are varints, and strings and bytes are length-prefixed:
+//!
+//! - Status: an enabled byte (0 or 1), the auth revision, and the oldest revision whose tokens are valid.
+//! - User: a no-password byte (0 or 1), the revision that created the user or its password, the password hash, the role
+//!   count, and the sorted roles.
+//! - Role: the permission count, then each permission's type, key and range end, sorted by key.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::authpb::{Permission, permission::Type};
@@ -15,30 +17,30 @@ use crate::engine::{self, Batch, Family, Key, Read};
 /// First byte of every value.
 const VERSION: u8 = 1;
 
-/// How authentication stands.
+/// The cluster's authentication status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     pub enabled: bool,
-    /// Made by the last change of the table.
+    /// The auth revision of the last change.
     pub revision: u64,
-    /// Tokens that were given out at an earlier revision count no more: authentication was off since.
+    /// Tokens issued before this revision are invalid, because authentication was disabled since.
     pub tokens_since: u64,
 }
 
 impl Status {
-    /// Of a store that knows nothing of authentication.
+    /// The status of a store that has never used authentication.
     pub const FIRST: Self = Self { enabled: false, revision: 1, tokens_since: 1 };
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// Who has none comes with a certificate.
+    /// The user authenticates by certificate only.
     pub no_password: bool,
-    /// The auth revision that made the user, or gave it the password that it has.
+    /// The auth revision that created the user or set its current password.
     pub since: u64,
-    /// bcrypt's text. Empty: no password fits.
+    /// The bcrypt hash. If empty, no password matches.
     pub password_hash: Bytes,
-    /// In order.
+    /// Sorted by name.
     pub roles: Vec<String>,
 }
 
@@ -55,14 +57,14 @@ pub fn status(read: &impl Read) -> Status {
     value.map_or(Status::FIRST, |value| decode_status(&value).unwrap_or_else(|| unreadable("the status")))
 }
 
-/// None: there is no such user.
+/// Returns the user, if it exists.
 #[must_use]
 pub fn user(read: &impl Read, name: &str) -> Option<User> {
     let value = read.get(&Key::User(name.as_bytes()))?;
     Some(decode_user(&value).unwrap_or_else(|| unreadable(name)))
 }
 
-/// The permissions of a role in the order of keys. None: there is no such role.
+/// Returns a role's permissions sorted by key, if the role exists.
 #[must_use]
 pub fn role(read: &impl Read, name: &str) -> Option<Vec<Permission>> {
     let value = read.get(&Key::Role(name.as_bytes()))?;
@@ -144,7 +146,7 @@ pub(super) fn decode_user(value: &[u8]) -> Option<User> {
     let since = decode_varint(&mut rest).ok()?;
     let password_hash = take_bytes(&mut rest)?;
     let count = decode_varint(&mut rest).ok()?;
-    // Each takes a byte at least, so this ends with the value, whatever the number says.
+    // Each role takes at least one byte, so the input's length bounds this loop even if `count` is wrong.
     let roles = (0..count).map(|_| String::from_utf8(take_bytes(&mut rest)?.to_vec()).ok()).collect::<Option<_>>()?;
     rest.is_empty().then_some(User { no_password, since, password_hash, roles })
 }

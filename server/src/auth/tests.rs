@@ -40,8 +40,8 @@ fn golden() {
     assert_eq!(decode_role(b"\x01\x01\x03\x01a\0"), None, "a type that does not exist");
 }
 
-/// Against single keys: a range is permitted if each key in it is, and only then. Keys of up to two letters out of three, and
-/// ranges between them, so that all edges meet.
+/// A range is permitted exactly when each of its keys is. Keys have up to two letters from an alphabet of three, so
+/// that all boundary cases occur.
 #[test]
 fn a_range_is_permitted_if_all_its_keys_are() {
     let mut keys: Vec<Vec<u8>> = vec![vec![0], vec![0, 0], vec![0xff], vec![0xff, 0xff, 0xff]];
@@ -80,7 +80,7 @@ fn a_range_is_permitted_if_all_its_keys_are() {
             if !to.is_empty() && to != [0] && to <= from {
                 continue;
             }
-            // Keys right behind each edge stand for those between the listed ones.
+            // A key just after each boundary represents the keys between the listed ones.
             let behind = keys.iter().map(|key| [&key[..], &[0, 0, 7]].concat());
             let all = keys.iter().cloned().chain(behind).chain([vec![0xff; 9]]);
             let mut inside = all.filter(|key| holds(key, &from, &to));

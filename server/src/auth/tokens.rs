@@ -1,33 +1,32 @@
-//! Tokens that this member knows: by their hashes, with the user and when they end.
+//! The tokens known to this member, indexed by hash, with their users and expiry times.
 //!
-//! They are in memory only, as in etcd: a member that was restarted knows none, and clients show their passwords again.
+//! As in etcd, they are only in memory, so clients must authenticate again after a restart.
 
 use std::collections::BTreeMap;
 
 use super::{Status, User};
 use crate::types::LogIndex;
 
-/// SHA-256 of a token's random part. Whoever reads a log, a backup or this memory cannot make the token of it.
+/// SHA-256 of a token's random part. The token cannot be recovered from a log, backup or memory dump of it.
 pub type TokenHash = [u8; 32];
 
-/// Tokens that are known at a time. Passwords are checked at some tens a second, so in the default five minutes no more than
-/// a tenth of this comes together; beyond it the one that was longest not used is forgotten, and its client shows the
-/// password again.
+/// Maximum number of tokens. At tens of password checks per second, the default five-minute TTL yields at most a tenth
+/// of this. Beyond it, the least recently used token is evicted, and its client authenticates again.
 const MAX_TOKENS: usize = 100_000;
 
-/// A token as it was given out.
+/// An issued token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     pub hash: TokenHash,
     pub user: String,
-    /// The auth revision then.
+    /// The auth revision at the time of issue.
     pub revision: u64,
-    /// Where it stands in the log. It is the token's second half.
+    /// The index of the issuing log entry, which is the token's second half.
     pub index: LogIndex,
 }
 
 impl Issued {
-    /// Whether the table still knows the user as the one to whom the token was given.
+    /// Returns whether the token is still valid for the current user record and status.
     #[must_use]
     pub fn holds(&self, status: Status, user: Option<&User>) -> bool {
         self.revision >= status.tokens_since && user.is_some_and(|user| self.revision >= user.since)
@@ -37,16 +36,16 @@ impl Issued {
 #[derive(Debug)]
 struct Entry {
     issued: Issued,
-    /// Its place in `ends`.
+    /// This entry's key in `ends`.
     end: (u64, u64),
 }
 
-/// See the top of this file. Times are milliseconds of the member's own clock.
+/// The token table. Times are milliseconds on the member's own clock.
 #[derive(Debug)]
 pub struct Tokens {
     ttl_ms: u64,
     known: BTreeMap<TokenHash, Entry>,
-    /// By when they end, and a number that tells those apart that end together.
+    /// Tokens by expiry time, with a sequence number to break ties.
     ends: BTreeMap<(u64, u64), TokenHash>,
     number: u64,
 }
@@ -71,7 +70,7 @@ impl Tokens {
         self.ends.insert(end, hash);
     }
 
-    /// Looks a token up, which uses it: it counts for its time to live from now on.
+    /// Looks up a token and restarts its TTL.
     pub fn look_up(&mut self, hash: &TokenHash, index: LogIndex, now_ms: u64) -> Option<Issued> {
         self.forget_ended(now_ms);
         let end = self.next_end(now_ms);

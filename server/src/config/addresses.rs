@@ -1,4 +1,4 @@
-//! Where a member listens and is reached, and who the first members are.
+//! Listen and advertise addresses, and the initial members.
 
 use std::{
     collections::BTreeMap,
@@ -7,7 +7,7 @@ use std::{
 
 use super::{Endpoint, Url, Values, default_host};
 
-/// Where to listen, and where this member is reached.
+/// This member's listen and advertise addresses.
 pub(super) struct Addresses {
     pub(super) listen_client_http: Vec<Endpoint>,
     pub(super) listen_client: Vec<Endpoint>,
@@ -26,7 +26,7 @@ impl Addresses {
         let listen_client_http = values.endpoints("listen-client-http-urls")?;
         let for_clients = listen_client.iter().chain(&listen_metrics).chain(&listen_client_http);
         for_clients.chain(&listen_peer).filter_map(Endpoint::network).try_for_each(Url::check_bindable)?;
-        // A file that says nothing of it leaves the default.
+        // A config file may omit the advertise URLs and keep the default.
         let explicit = values.0.is_set("listen-client-urls") && !values.0.from_file;
         if explicit && !values.0.is_set("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned());
@@ -61,11 +61,11 @@ impl Addresses {
     }
 }
 
-/// The members that `--initial-cluster` names for the one with this name and `--initial-advertise-peer-urls`, as a member's
-/// flags are read; for whoever makes a member's folder without starting it.
+/// Parses `--initial-cluster` and checks it against a member's name and `--initial-advertise-peer-urls`. Used by tools
+/// that create a data directory without starting a member.
 ///
 /// # Errors
-/// What to change.
+/// Fails if a URL is invalid, or the member is missing or listed with other URLs.
 pub fn initial_cluster(name: &str, text: &str, advertise: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let advertise = Endpoint::parse_list(advertise)?;
     advertise.iter().try_for_each(Endpoint::check_reachable)?;
@@ -89,10 +89,10 @@ fn members_of(name: &str, text: &str, advertise: &[Endpoint]) -> Result<BTreeMap
     }
 }
 
-/// `name=URL,name=URL`; a name may stand more than once.
+/// Parses `name=URL,name=URL`. A name may appear more than once.
 ///
 /// # Errors
-/// What to change.
+/// Fails if an entry or URL is invalid.
 pub fn named_members(text: &str) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let mut members: BTreeMap<String, Vec<Endpoint>> = BTreeMap::new();
     for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {

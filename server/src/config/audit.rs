@@ -1,15 +1,15 @@
-//! The audit log: where it goes, which calls it tells of, and how many.
+//! Audit log settings: the output, the calls to log, and the rate limit.
 
 use super::{LogOutput, Rotation, Values, logs};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditConfig {
     pub output: LogOutput,
-    /// Of a file.
+    /// Applies only to file output.
     pub rotation: Rotation,
-    /// Calls that only look at something are told of too.
+    /// Also log read-only calls.
     pub reads: bool,
-    /// Lines a second of each kind; none: as many as there are.
+    /// Maximum lines per second for each kind. `None` means unlimited.
     pub rate: Option<u64>,
 }
 

@@ -1,18 +1,18 @@
-//! Compaction of history: when it comes by itself, and how fast it gives space back.
+//! Settings for automatic compaction and the rate at which space is reclaimed.
 
 use std::time::Duration;
 
 use super::{Note, Values, value};
 
-/// etcd's `defaultCompactionBatchLimit` and `minimumBatchInterval`, which also stand for 0.
+/// etcd's `defaultCompactionBatchLimit` and `minimumBatchInterval`, also used when a flag is 0.
 const USUAL_BATCH: u64 = 1_000;
 const USUAL_REST: Duration = Duration::from_millis(10);
 
-/// What becomes of history.
+/// Compaction settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     pub automatic: Option<AutoCompaction>,
-    /// After so many revisions that were taken away comes a rest.
+    /// The number of revisions to reclaim before pausing for `rest`.
     pub batch: u64,
     pub rest: Duration,
 }

@@ -5,7 +5,7 @@ use clap_complete::{Shell, generate};
 
 use super::flags::{FLAGS, Kind};
 
-/// The script for a shell, with `commands` beside the flags; nothing if the shell is not known.
+/// Returns the completion script for the flags and `commands`, or `None` for an unknown shell.
 #[must_use]
 pub fn completion(shell: &str, commands: impl IntoIterator<Item = Command>) -> Option<String> {
     let shell = match shell {
@@ -19,7 +19,7 @@ pub fn completion(shell: &str, commands: impl IntoIterator<Item = Command>) -> O
     Some(String::from_utf8(script).expect("clap writes UTF-8"))
 }
 
-/// The table as clap knows commands; clap only writes completions, it reads no start line.
+/// Converts the flag table to a clap command. clap only generates completions; it does not parse these flags.
 fn command() -> Command {
     let shells = PossibleValuesParser::new(["bash", "zsh", "fish"]);
     let completion = Command::new("completion")

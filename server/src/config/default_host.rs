@@ -1,12 +1,13 @@
-//! Where a member is reached that listens on all addresses and says nothing of where: etcd guesses, and ids are made of it.
+//! Guesses the advertise address of a member that listens on all interfaces. It must match etcd's guess, because IDs
+//! are derived from it.
 
 use std::net::{IpAddr, UdpSocket};
 
 use super::Url;
 
-/// The address of this host on its way to others; none without such a way.
+/// Returns this host's source address on the default route, if there is one.
 fn default_host() -> Option<IpAddr> {
-    // Connecting a datagram socket asks the kernel for a route and sends nothing. Both addresses are for documentation.
+    // Connecting a UDP socket looks up a route but sends nothing. Both remote addresses are reserved for documentation.
     [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().find_map(|(local, remote)| {
         let socket = UdpSocket::bind(local).ok()?;
         socket.connect(remote).ok()?;
@@ -14,7 +15,7 @@ fn default_host() -> Option<IpAddr> {
     })
 }
 
-/// Puts this host's address in the place of the default one, if the first listener is open to all of version 4.
+/// Replaces the default URL with this host's address if `listen` is `0.0.0.0`.
 pub(super) fn guess(url: &mut Url, default: &str, listen: &Url) {
     if url.to_string() == default
         && listen.host == "0.0.0.0"

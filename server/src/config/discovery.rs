@@ -1,4 +1,4 @@
-//! Where the members of a new cluster are found, if the start line does not name them.
+//! Settings for discovering the initial members when the command line does not list them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -14,11 +14,11 @@ pub enum Discovery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SrvDomain {
     pub domain: String,
-    /// Behind the service's name, after a dash.
+    /// A suffix appended to the service name after a dash.
     pub service: String,
 }
 
-/// `--discovery-endpoints` and what belongs to it.
+/// `--discovery-endpoints` and its related flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     pub token: String,
@@ -30,20 +30,20 @@ pub struct Registry {
     pub tls: RegistryTls,
 }
 
-/// TLS towards a registry. Paths that are empty were not given.
+/// TLS settings for the discovery cluster. Empty paths are unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistryTls {
-    /// With endpoints that do not say whether they have it.
+    /// Use TLS for endpoints without a scheme.
     pub usual: bool,
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
     pub trusted_ca_file: PathBuf,
-    /// Whatever certificate it shows.
+    /// Skip verification of the server's certificate.
     pub trusts_anybody: bool,
 }
 
 impl RegistryTls {
-    /// As etcd's client has it: whoever names a file means TLS.
+    /// As in etcd's client, setting a certificate file enables TLS.
     fn check(values: &Values<'_>) -> Result<Self, String> {
         let [cert_file, key_file, trusted_ca_file] =
             ["discovery-cert", "discovery-key", "discovery-cacert"].map(|flag| PathBuf::from(values.text(flag)));

@@ -1,7 +1,7 @@
-//! Configuration files, as etcd reads them: YAML or JSON, by the names of the flags, some of them in sections.
+//! Reads etcd configuration files: YAML or JSON keyed by flag name, with some flags in sections.
 //!
-//! A file is the whole configuration: flags and variables are ignored. As in etcd, an unknown key does not stop the start. It gives a
-//! warning with the key that was probably meant.
+//! A file is the whole configuration: flags and environment variables are ignored. As in etcd, an unknown key is not an
+//! error. It causes a warning that suggests the closest key.
 
 use std::{fs, io::Read, path::Path};
 
@@ -13,11 +13,10 @@ use super::{
     yaml::{self, Entry, Value},
 };
 
-/// Far more than any configuration; a device or a database named by mistake must not fill the memory.
+/// Size limit, so that a device or database given by mistake cannot exhaust memory.
 const MOST_BYTES: u64 = 1 << 20;
 
-/// What stands in a section instead of under the flag's own name (`embed.securityConfig`, `transport.SocketOpts`,
-/// `v3discovery.DiscoveryConfig`).
+/// Maps keys in sections to flag names (`embed.securityConfig`, `transport.SocketOpts`, `v3discovery.DiscoveryConfig`).
 const SECTIONS: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
     ("client-transport-security.key-file", "key-file"),
@@ -72,7 +71,7 @@ const LISTS: &[&str] = &[
 /// Reads the file at `path`.
 ///
 /// # Errors
-/// What to change, and in which line.
+/// Fails if the file is unreadable or invalid. A parse error names the line.
 pub(super) fn read(path: &str) -> Result<Given, String> {
     let text = contents(Path::new(path)).map_err(|error| format!("open {path}: {}", reason(&error)))?;
     parse_text(&text).map_err(|why| format!("{path}: {why}"))
@@ -97,7 +96,7 @@ fn contents(path: &Path) -> std::io::Result<String> {
         .ok_or_else(|| std::io::Error::other("the file is not UTF-8 or UTF-16 text"))
 }
 
-/// As Go says it: without the number, and small.
+/// Formats an I/O error as Go does: in lowercase and without the error number.
 fn reason(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or(&text);
@@ -107,7 +106,7 @@ fn reason(error: &std::io::Error) -> String {
 pub(super) fn parse_text(text: &str) -> Result<Given, String> {
     let mut given = Given::of_a_file();
     for Entry { path, value, line } in yaml::entries(text)? {
-        // etcd's JSON takes names in any case.
+        // etcd matches keys case-insensitively.
         let path = path.to_lowercase();
         set(&mut given, &path, value, line).map_err(|why| format!("line {line}: {path}: {why}"))?;
     }
@@ -139,13 +138,12 @@ fn set(given: &mut Given, path: &str, value: Value, line: usize) -> Result<(), S
     Ok(())
 }
 
-/// The flag that a path of the file means. What has a place in a section is found only there: etcd would pass over it
-/// elsewhere.
+/// Returns the flag for a key path. As in etcd, a key that belongs in a section is recognized only there.
 fn find(path: &str) -> Option<&'static Flag> {
     let name = SECTIONS.iter().find(|(section, _)| *section == path).map(|(_, name)| *name);
     let in_section = |name: &str| SECTIONS.iter().any(|(_, flag)| *flag == name);
     let name = name.or(Some(path).filter(|path| !in_section(path)))?;
-    // What asks for something else than a member.
+    // These two flags do not configure a member.
     FLAGS.iter().find(|flag| flag.name == name && !matches!(name, "config-file" | "version"))
 }
 

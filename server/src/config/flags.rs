@@ -1,12 +1,12 @@
 //! The table of all flags, from which parsing, environment variables, help, completions and the reference page are derived.
 
-/// How a value is written.
+/// The syntax of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// `--flag`, `--flag=true`, `--flag=false`.
     Bool,
     Text,
-    /// A number from 0.
+    /// A non-negative integer.
     Number,
     /// A number that may be negative.
     Signed,
@@ -16,7 +16,7 @@ pub(super) enum Kind {
     Urls,
     /// One of a few words.
     Choice(&'static [&'static str]),
-    /// One of a few words, looked at only when everything else was read.
+    /// One of a few words, validated only after all flags are parsed.
     Word(&'static [&'static str]),
     /// etcd's feature gates.
     Gates,
@@ -24,11 +24,11 @@ pub(super) enum Kind {
     Origins,
 }
 
-/// What a flag does here.
+/// Conclave's support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Works,
-    /// Taken, and a value other than the default is warned about: why nothing follows from it.
+    /// Accepted but ignored for the given reason. A non-default value causes a warning.
     NoEffect(&'static str),
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Flag {
 }
 
 impl Flag {
-    /// The environment variable that sets it: etcd's flags under etcd's prefix, Conclave's own under theirs.
+    /// Returns the flag's environment variable, prefixed with `ETCD_` or, for Conclave's own flags, `CONCLAVE_`.
     #[must_use]
     pub(super) fn variable(&self) -> String {
         let prefix = if self.group == OWN { "CONCLAVE_" } else { "ETCD_" };

@@ -1,17 +1,17 @@
-//! Start lines, variables and configuration files, and the values in them.
+//! Fuzzes command lines, environment variables, configuration files and value parsing.
 
 use std::time::Duration;
 
 use super::{Asked, Endpoint, Url, check, file, read, value};
 
-/// The first byte says what the rest is.
+/// The first byte selects how the rest is interpreted.
 pub(crate) fn config(input: &[u8]) {
     let Some((&what, rest)) = input.split_first() else { return };
     let Ok(text) = std::str::from_utf8(rest) else { return };
     match what % 4 {
         0 => drop(file::parse_text(text).and_then(check)),
         1 => {
-            // A file that they name is not this target's.
+            // This target must not read files.
             let words = text.lines().filter(|line| !line.contains("config-file")).map(str::to_owned);
             if let Ok(Asked::Help(what)) = read(words, []) {
                 drop(super::help(&what));
@@ -26,7 +26,7 @@ pub(crate) fn config(input: &[u8]) {
     }
 }
 
-/// What can be read is written so that it reads the same.
+/// Checks that parsed values survive a round trip.
 fn values(text: &str) {
     if let Some(number) = value::number(text) {
         assert_eq!(value::number(&number.to_string()), Some(number));

@@ -1,21 +1,21 @@
-//! etcd's feature gates (`server/features`), by which it hands out what may still change.
+//! etcd's feature gates (`server/features`), which control unstable features.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{Endpoint, Note, Url, Values, flags::Standing, value};
 
-/// What gates open that no flag does.
+/// Settings that only feature gates control.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GateConfig {
     /// Name, stage and value of every gate.
     pub all: Vec<(&'static str, &'static str, bool)>,
-    /// gRPC's health service sends clients elsewhere while a client has the store compacted.
+    /// The gRPC health service reports not serving during a defragmentation.
     pub stop_on_defragment: bool,
     /// Connections to other members come from this address.
     pub local_address: Option<IpAddr>,
 }
 
-/// `advertised`: where other members reach this one.
+/// `advertised` holds this member's advertised peer URLs.
 pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Vec<Note>) -> Result<GateConfig, String> {
     let gates = Gates::parse(&values.text("feature-gates"))?;
     if gates.on("LeaseCheckpointPersist") && !gates.on("LeaseCheckpoint") {
@@ -43,11 +43,11 @@ pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Ve
     })
 }
 
-/// One gate of etcd 3.7, and what becomes of it here.
+/// An etcd 3.7 feature gate and Conclave's support for it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Gate {
     pub(super) name: &'static str,
-    /// On by itself: the ones that `AllBeta` sets; the others are set by `AllAlpha`.
+    /// Enabled by default. `AllBeta` sets these gates, and `AllAlpha` the others.
     pub(super) on: bool,
     pub(super) standing: Standing,
 }
@@ -56,7 +56,7 @@ const fn acts(name: &'static str) -> Gate {
     Gate { name, on: false, standing: Standing::Works }
 }
 
-/// Who sets it to what it is not by itself asks for what is always so here.
+/// A gate whose non-default setting requests behaviour that Conclave always has.
 const fn always(name: &'static str, on: bool) -> Gate {
     Gate { name, on, standing: Standing::Works }
 }
@@ -69,7 +69,7 @@ pub(super) const GATES: [Gate; 9] = [
     // On: what is left of a lease outlives its leader, and restarts (docs/decisions/leases-and-locks.md).
     always("LeaseCheckpoint", false),
     always("LeaseCheckpointPersist", false),
-    // On: expired leases are revoked whatever else waits.
+    // On: revoking expired leases takes priority over other requests.
     always("PriorityRequest", false),
     acts("SetMemberLocalAddr"),
     acts("StopGRPCServiceOnDefrag"),
@@ -80,15 +80,15 @@ pub(super) const GATES: [Gate; 9] = [
     },
 ];
 
-/// What was said of the gates.
+/// The explicitly set gates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Gates(BTreeMap<&'static str, bool>);
 
 impl Gates {
-    /// `Name=true,Name=false`.
+    /// Parses `Name=true,Name=false`.
     ///
     /// # Errors
-    /// What is wrong, in etcd's words.
+    /// Returns etcd's message for an unknown gate or an invalid value.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let mut given = BTreeMap::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -104,14 +104,14 @@ impl Gates {
         Ok(Self(given))
     }
 
-    /// Whether a gate of the table is on: by its own name, by one that sets all of its kind, or by itself.
+    /// Returns a gate's value: its own setting, else that of `AllAlpha` or `AllBeta`, else its default.
     pub(super) fn on(&self, name: &str) -> bool {
         let by_itself = GATES.iter().any(|gate| gate.name == name && gate.on);
         let all = if by_itself { "AllBeta" } else { "AllAlpha" };
         *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&by_itself)
     }
 
-    /// Gates that were set to what they are not by themselves.
+    /// Returns the gates explicitly set to a non-default value.
     pub(super) fn changed(&self) -> impl Iterator<Item = &'static Gate> {
         GATES.iter().filter(|gate| self.0.get(gate.name).is_some_and(|on| *on != gate.on))
     }

@@ -1,10 +1,10 @@
-//! Health checks that the leader makes: who may be asked.
+//! The addresses that the leader may probe with health checks.
 
 use std::net::{IpAddr, SocketAddr};
 
 use super::Values;
 
-/// Addresses that have the first `bits` of `network`, at one port or at any.
+/// A CIDR network, optionally restricted to one port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Targets {
     network: IpAddr,

@@ -1,4 +1,4 @@
-//! What `--help` and `--version` print.
+//! The output of `--help` and `--version`.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use super::{
     program,
 };
 
-/// Flags of the first screen: what people give a member to begin with.
+/// The common flags, shown in the short help.
 const FIRST: &[&str] = &[
     "name",
     "data-dir",
@@ -24,10 +24,10 @@ const FIRST: &[&str] = &[
     "config-file",
 ];
 
-/// Lines are not longer than this where words allow it.
+/// The line width. Only an overlong word exceeds it.
 const WIDTH: usize = 100;
 
-/// Shown after a start line that could not be read.
+/// Returns the usage text shown after a command-line parse error.
 #[must_use]
 pub fn usage() -> String {
     let program = program();
@@ -37,8 +37,8 @@ pub fn usage() -> String {
     )
 }
 
-/// Help of nothing in particular is one screen; under etcd's name it is everything, for whoever looks for a flag in it. `all`
-/// is everything, and any other word is whatever has to do with it.
+/// Returns the help for `what`: `all` lists every flag, and any other word searches the flags. An empty `what` gives
+/// the short help, or the full help if the program is invoked as `etcd`.
 #[must_use]
 pub fn help(what: &str) -> String {
     let program = program();
@@ -78,7 +78,7 @@ Common flags:
     for name in FIRST {
         let flag =
             FLAGS.iter().find(|flag| flag.name == *name).expect("they stand in the table (tests::what_is_printed)");
-        // What comes first says what the flag is; the rest is for whoever looks at it alone.
+        // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');
         let default = match shown_default(flag) {
@@ -129,7 +129,7 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
     text
 }
 
-/// What is to be written behind a flag, with its unit.
+/// Returns the placeholder for a flag's value, showing its unit.
 pub(super) fn placeholder(flag: &Flag) -> String {
     let unit = |end: &str| flag.name.ends_with(end);
     match flag.kind {
@@ -159,7 +159,7 @@ fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
     writeln!(text, "{line}").expect("a String takes whatever is written");
 }
 
-/// Words in lines of at most [`WIDTH`], the first behind `first` and the others behind `next`.
+/// Wraps `words` at [`WIDTH`], prefixing the first line with `first` and the others with `next`.
 fn wrapped(text: &mut String, first: &str, words: &str, next: &str) {
     let mut now = first.to_owned();
     let mut begun = false;
@@ -178,7 +178,7 @@ fn wrapped(text: &mut String, first: &str, words: &str, next: &str) {
     line(text, format_args!("{now}"));
 }
 
-/// etcd's four lines, which tools read; under our own name a fifth that tells the truth.
+/// Returns etcd's four version lines, which tools parse. Adds Conclave's version unless invoked as `etcd`.
 #[must_use]
 pub fn version(etcd: &str) -> String {
     let own = match program().as_str() {
@@ -193,7 +193,7 @@ pub fn version(etcd: &str) -> String {
     )
 }
 
-/// The machine under Go's name for it.
+/// Returns Go's name for the CPU architecture.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

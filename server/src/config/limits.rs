@@ -1,51 +1,51 @@
-//! What anybody who can connect may take of a member, before it is known who it is and afterwards.
+//! Limits on the resources that clients can use, before and after authentication.
 
 use std::time::Duration;
 
 use super::Values;
 
-/// Each has a flag; `docs/operations/limits.md` says what happens when one is reached.
+/// Each limit has a flag. `docs/operations/limits.md` describes the effect of reaching it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitsConfig {
-    /// Longest handshake of TLS, on every port.
+    /// TLS handshake timeout on all listeners.
     pub handshake: Duration,
-    /// Longest time until a connection has said what it speaks, and until the headers of a request are whole.
+    /// Timeout for a connection's first bytes, and for a request's headers.
     pub headers: Duration,
     pub header_bytes: u32,
-    /// Connections of clients at a time: in all, and from one address.
+    /// Maximum client connections, in total and per address.
     pub connections: usize,
     /// The operator set `connections`; otherwise it shrinks to the open file limit without a warning.
     pub connections_given: bool,
     pub connections_per_address: usize,
-    /// Calls of a connection that may be taken back before the server has looked at them.
+    /// Maximum calls on a connection that are cancelled before they start.
     pub pending_resets: usize,
-    /// Calls of a connection that may fail for what its client did against HTTP/2.
+    /// Maximum calls on a connection that fail with HTTP/2 protocol errors.
     pub error_resets: usize,
-    /// Watchers: of a member, and of one connection.
+    /// Maximum watchers, per member and per connection.
     pub watchers: usize,
     pub watchers_per_connection: usize,
-    /// Of the cluster, sessions among them.
+    /// Maximum leases in the cluster, including sessions.
     pub leases: usize,
-    /// Operations of a transaction with all that are nested in it, and how deep they are nested.
+    /// Maximum operations in a transaction, including nested ones. `txn_depth` limits the nesting.
     pub txn_all_ops: usize,
     pub txn_depth: usize,
     /// The budget for requests, responses and watch buffers together. None: derive it from the memory limit.
     pub client_memory_bytes: Option<usize>,
-    /// Of long replies that their clients have not taken yet.
+    /// Memory for large responses that clients have not read yet.
     pub reply_bytes: usize,
-    /// Of requests of which only a part has come.
+    /// Memory for requests being received or served.
     pub incomplete_bytes: usize,
-    /// Writes that were asked for and are not applied yet.
+    /// Maximum writes that are proposed but not yet applied.
     pub writes: usize,
-    /// What a user may ask in a second; 0: anything.
+    /// Maximum requests per second per user. 0 means unlimited.
     pub requests_per_user: u32,
-    /// Passwords that are hashed or compared at a time.
+    /// Maximum concurrent password hashes and checks.
     pub password_threads: usize,
 }
 
-/// The HTTP/1 side reads into a buffer that cannot be smaller, and a request without 8 KiB for headers fits no browser.
+/// The minimum size of the HTTP/1 read buffer. Browsers also need 8 KiB for headers.
 const LEAST_HEADER_BYTES: u64 = 8 * 1024;
-/// HTTP/2 counts in frames of 16 KiB; more than a thousand of them are no headers.
+/// About a thousand 16 KiB HTTP/2 frames, far more than any legitimate headers.
 const MOST_HEADER_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {

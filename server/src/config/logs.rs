@@ -1,4 +1,4 @@
-//! Where the log goes, how it is written, and when its file is changed for a new one.
+//! Log outputs, format and rotation.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -13,16 +13,16 @@ const USUAL_SLOW_CALL: Duration = Duration::from_millis(300);
 pub struct LogConfig {
     pub level: tracing::Level,
     pub json: bool,
-    /// At least one, each once.
+    /// Non-empty, without duplicates.
     pub outputs: Vec<LogOutput>,
-    /// Of the one file among the outputs.
+    /// Rotation of the single file output.
     pub rotation: Option<Rotation>,
-    /// Calls and applied batches that take longer are worth a warning.
+    /// Calls and apply batches that take longer cause a warning.
     pub slow_call: Duration,
     pub slow_apply: Duration,
-    /// A log of its own, of who did what.
+    /// The audit log, if enabled.
     pub audit: Option<AuditConfig>,
-    /// What a collector is told of calls.
+    /// Trace export, if enabled.
     pub traces: Option<TracesConfig>,
 }
 
@@ -35,17 +35,17 @@ pub enum LogOutput {
     File(PathBuf),
 }
 
-/// As `--log-rotation-config-json` has it: the fields of the Go package lumberjack, which etcd hands it to.
+/// The value of `--log-rotation-config-json`. Its fields are those of lumberjack, the Go package that etcd uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Rotation {
-    /// MiB that a file may have; 0: 100.
+    /// Maximum file size in MiB. 0 means 100.
     pub maxsize: u32,
-    /// Days that old files are kept; 0: for ever.
+    /// Days to keep old files. 0 means no limit.
     pub maxage: u32,
-    /// Old files that are kept; 0: all.
+    /// Number of old files to keep. 0 keeps all.
     pub maxbackups: u32,
-    /// The names of old files tell local time instead of UTC.
+    /// Use local time instead of UTC in the names of old files.
     pub localtime: bool,
     /// Old files are compressed with gzip.
     pub compress: bool,
@@ -60,7 +60,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LogConfig, String> {
         "debug" => tracing::Level::DEBUG,
         "info" => tracing::Level::INFO,
         "warn" | "warning" => tracing::Level::WARN,
-        // Nothing is logged above error but the last word of a member that stops.
+        // Only a member's final message is logged above error.
         "error" | "dpanic" | "panic" | "fatal" => tracing::Level::ERROR,
         other => return Err(format!("unrecognized level: {other:?}")),
     };

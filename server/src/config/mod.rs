@@ -1,17 +1,17 @@
-//! What the operator asked for, checked once.
+//! Parses and validates the server's configuration.
 //!
-//! Flags, `ETCD_` variables and configuration files are read as etcd reads them, so that start lines, manifests and wrappers
-//! written for etcd work as they are. What comes out is one [`Config`] whose every value can be used without another look, or
-//! a sentence that says what to change.
+//! Flags, `ETCD_` variables and configuration files are read as etcd reads them, so existing command lines, manifests
+//! and wrappers work unchanged. The result is a validated [`Config`], or an error that explains the fix.
 //!
-//! *Invariants*
-//! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_flag_of_etcd`, [`legacy`]). A flag without effect gives a warning when it
-//!   differs from its default.
-//! - A flag and its variable together are refused, never silently decided (`tests::conflict`). A file is the whole
-//!   configuration: what stands beside it is named in a warning (`tests::files`).
-//! - Every flag stands in the help and in the completions, because all are made from one table ([`flags`]).
+//! # Invariants
 //!
-//! *Not here*: what the values do; the files of certificates (`tls`).
+//! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_flag_of_etcd`, [`legacy`]). A flag without effect causes a
+//!   warning if it differs from its default.
+//! - Setting both a flag and its variable is an error (`tests::conflict`). A file is the whole configuration, and other
+//!   settings are named in a warning (`tests::files`).
+//! - Every flag appears in the help and completions, because all derive from one table ([`flags`]).
+//!
+//! This module does not act on the values or load certificate files (see `tls`).
 //!
 //! References: etcd `server/etcdmain/{config,help}.go`, `server/embed/config.go`, `pkg/flags`.
 
@@ -436,7 +436,7 @@ fn is_default(flag: &Flag, given: &str) -> bool {
         Kind::Number => value::number(given) == value::number(flag.default),
         Kind::Signed => value::signed(given) == value::signed(flag.default),
         Kind::Duration => value::duration(given) == value::duration(flag.default),
-        // What is said of gates is judged one by one.
+        // Gates are checked individually.
         Kind::Gates => true,
         Kind::Text | Kind::Origins | Kind::Urls | Kind::Choice(_) | Kind::Word(_) => {
             given == flag.default || given.is_empty()
@@ -562,7 +562,7 @@ fn open_files(values: &Values<'_>) -> Result<Option<u32>, String> {
 }
 
 fn threads(values: &Values<'_>, name: &str, least: u64) -> Result<usize, String> {
-    // More threads than any machine has cores is a slip of the keyboard.
+    // A larger value exceeds any machine's core count and is probably a typo.
     const MOST: u64 = 1024;
     match values.number(name) {
         threads if (least..=MOST).contains(&threads) => Ok(usize::try_from(threads).expect("the bound is small")),

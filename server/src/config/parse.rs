@@ -1,4 +1,4 @@
-//! From arguments and environment to values, as etcd's start line is read: Go's flag package, then `ETCD_` variables.
+//! Parses arguments and the environment as etcd does: Go's flag syntax, then `ETCD_` variables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,21 +22,21 @@ const ZERO_IS_DEFAULT: &[&str] =
 /// Counts that etcd parses as signed numbers.
 const SIGNED_COUNTS: &[&str] = &["backend-batch-limit", "compaction-batch-limit", "max-learners"];
 
-/// What was said, and what is worth telling the operator about it once there is a log.
+/// The values that were set, and messages to log once logging is initialized.
 #[derive(Debug, Default)]
 pub(super) struct Given {
     values: BTreeMap<&'static str, String>,
     on_command_line: BTreeSet<&'static str>,
     pub(super) notes: Vec<Note>,
-    /// Help was asked for, and of what: nothing, `all` or a word.
+    /// The requested help topic: empty, `all` or a search word.
     pub(super) help: Option<String>,
-    /// It is a configuration file's, where not all defaults are those of a start line.
+    /// The values come from a configuration file, where some defaults differ from the command line's.
     pub(super) from_file: bool,
     /// The command line has `--discovery`, which is an error only at the first start.
     pub(super) v2_discovery: bool,
 }
 
-/// Something to be logged when the log stands.
+/// A message to log once logging is initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     pub warning: bool,
@@ -52,12 +52,12 @@ impl Note {
 }
 
 impl Given {
-    /// Nothing yet, of a configuration file.
+    /// Creates an empty set of values for a configuration file.
     pub(super) fn of_a_file() -> Self {
         Self { from_file: true, ..Self::default() }
     }
 
-    /// The value that was given, or nothing.
+    /// Returns a flag's value, if it was set.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
     }
@@ -92,7 +92,7 @@ impl Given {
     }
 }
 
-/// Reads a start line and the environment, or the file that one of them names instead of both.
+/// Parses the command line and environment, or instead the configuration file that either names.
 pub(super) fn parse(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -128,7 +128,7 @@ fn is_ours(variable: &str) -> bool {
 fn from_arguments(given: &mut Given, arguments: impl IntoIterator<Item = String>) -> Result<(), StartError> {
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
-        // One dash and two mean the same; a dash alone, or nothing, ends the flags.
+        // One and two dashes are equivalent. Bare dashes or a non-flag argument end the flags.
         let Some(body) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
             return Err(StartError::refused(format!("{argument:?} is not a valid flag")));
         };
@@ -191,7 +191,7 @@ fn from_environment(
             continue;
         }
         if variable == "ETCD_VERSION" {
-            // Images set it to the version they hold; as a flag it would print the version and end.
+            // Container images set this to their version. As a flag, it would print the version and exit.
             given.warn("cannot set special environment variable", VARIABLE, variable);
             continue;
         }
@@ -239,14 +239,14 @@ fn normalize<'a>(flag: &Flag, text: &'a str) -> &'a str {
     }
 }
 
-/// Whether a value is of the flag's kind; what is wrong with it in Go's words where Go has any.
+/// Validates a value's syntax, using Go's error messages where they exist.
 fn check(flag: &Flag, text: &str) -> Result<(), String> {
     let parsed = match flag.kind {
         Kind::Bool => value::boolean(text).is_some(),
         Kind::Number => value::number(text).is_some(),
         Kind::Signed => value::signed(text).is_some(),
         Kind::Duration => value::duration(text).is_some(),
-        // Words are looked at when everything is known, as etcd does.
+        // As in etcd, words are validated after all flags are parsed.
         Kind::Text | Kind::Word(_) => true,
         Kind::Origins => {
             let bad = |origin: &&str| !matches!(*origin, "" | "*") && !origin.contains("://");
@@ -277,7 +277,7 @@ fn similar(name: &str) -> String {
         .map_or(String::new(), |close| format!(" (did you mean -{close}?)"))
 }
 
-/// The name that is at most two letters away.
+/// Returns the closest name within an edit distance of two.
 pub(super) fn closest(name: &str, names: impl Iterator<Item = &'static str>) -> Option<&'static str> {
     names
         .filter(|known| known.len().abs_diff(name.len()) <= 2)
@@ -287,7 +287,7 @@ pub(super) fn closest(name: &str, names: impl Iterator<Item = &'static str>) -> 
         .map(|(_, close)| close)
 }
 
-/// Levenshtein's distance.
+/// Returns the Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, left) in a.bytes().enumerate() {

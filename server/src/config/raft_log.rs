@@ -1,11 +1,12 @@
-//! How long the raft log is kept.
+//! Raft log retention settings.
 
 use super::{RaftLogConfig, Values, parse, value};
 
-/// etcd's numbers of entries count only where they were chosen: start lines repeat etcd's defaults, which are for a log
-/// that etcd holds in memory.
+/// etcd's entry counts apply only if they differ from its defaults. Command lines often repeat those defaults, which
+/// suit etcd's in-memory log.
 pub(super) fn check(values: &Values<'_>) -> Result<RaftLogConfig, String> {
-    // A head of three pages and one page of records; more than this is more than a log is kept for.
+    // The minimum is a three-page header plus one page of records. Larger segments than the maximum would exceed any
+    // useful log retention.
     const SEGMENT: std::ops::RangeInclusive<u64> = 16 << 10..=1 << 30;
     let chosen = |name: &str| {
         let default = parse::find(name).and_then(|flag| value::number(flag.default));

@@ -179,7 +179,7 @@ fn start_lines_that_cannot_be_read() {
     );
 }
 
-/// What etcd looks at when everything is read ends with 1, and without the usage.
+/// As in etcd, errors found after parsing exit with code 1 and print no usage.
 #[test]
 fn words_that_are_not_known() {
     for (argument, text) in [
@@ -228,7 +228,7 @@ fn where_the_log_goes() {
     }
 }
 
-/// A file as people have it, with what etcd's own sample has and nobody needs any more.
+/// A realistic file, including obsolete keys from etcd's sample.
 #[test]
 fn files() {
     let folder = tempfile::tempdir().unwrap();
@@ -251,7 +251,7 @@ fn files() {
     assert!(!config.strict_reconfiguration && config.checks.initial);
     assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
     assert_eq!(config.log.outputs, [LogOutput::File("/var/log/x".into()), LogOutput::Stdout]);
-    // Only a start line must name both.
+    // Only the command line requires advertise URLs along with listen URLs.
     assert_eq!(config.advertise_client[0].to_string(), "http://localhost:2379");
     assert_eq!(
         warnings(&config),
@@ -285,7 +285,7 @@ fn files_that_are_refused() {
     assert_eq!(json.get("log-outputs"), Some("stdout"));
 }
 
-/// Whatever a file holds, it is read or refused with a reason.
+/// Any file either parses or is rejected with a reason.
 #[test]
 fn no_file_ends_the_program() {
     use rand::{RngExt, SeedableRng};
@@ -340,7 +340,7 @@ fn no_file_ends_the_program() {
     assert!(read > 100 && refused > 100, "{read} read, {refused} refused");
 }
 
-/// etcd takes flags of its youth and does nothing with them.
+/// etcd accepts and ignores some legacy flags.
 #[test]
 fn flags_of_old() {
     let config = config(&["--name=a", "--snapshot", "--v=3"]);
@@ -440,7 +440,7 @@ fn flags_without_effect_are_warned_about() {
     assert!(expected.iter().all(|flag| warned.contains(flag)), "{warned:?}");
 }
 
-/// Another value than the default.
+/// Returns a non-default value.
 fn other(flag: &Flag) -> String {
     match flag.kind {
         Kind::Bool => (flag.default == "false").to_string(),
@@ -487,7 +487,7 @@ fn the_environment() {
 fn limits_of_who_connects() {
     let chosen = config(&["--max-header-bytes=8192", "--max-watchers=3", "--tls-handshake-timeout=1s"]).limits;
     assert_eq!((chosen.header_bytes, chosen.watchers, chosen.handshake), (8_192, 3, Duration::from_secs(1)));
-    // None of them can be off by a zero.
+    // Zero is rejected, except where it has a special meaning.
     for flag in FLAGS.iter().filter(|flag| flag.variable().starts_with("CONCLAVE_MAX_")) {
         let refused = ask(&[&format!("--{}=0", flag.name)], &[]).is_err();
         assert_eq!(

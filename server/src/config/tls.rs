@@ -1,41 +1,41 @@
-//! What the flags say of TLS, and where they contradict each other. The files are read by the room `tls`.
+//! Validates the TLS flags. The `tls` module reads the files.
 
 use std::path::PathBuf;
 
 use super::{Addresses, Endpoint, Note, Values};
 
-/// TLS towards clients and between members.
+/// TLS settings for client and peer connections.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
     pub client: TlsFlags,
     pub peer: TlsFlags,
 }
 
-/// The flags of one of the two.
+/// The TLS flags for either clients or peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFlags {
-    /// What the names of its flags begin with: nothing, or `peer-`.
+    /// The prefix of the flag names: empty or `peer-`.
     pub prefix: &'static str,
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
-    /// Shown to whom this member connects to, instead of the other one.
+    /// Presented on outgoing connections instead of `cert_file`.
     pub client_cert_file: PathBuf,
     pub client_key_file: PathBuf,
     pub trusted_ca_file: PathBuf,
     pub crl_file: PathBuf,
-    /// Certificates are asked for even if no authority is named; the system's then count.
+    /// Require client certificates even without a CA file, in which case the system's CAs apply.
     pub client_cert_auth: bool,
     pub allowed: Allowed,
-    /// The certificate is to be made, or was: nobody vouches for it.
+    /// Use a generated, self-signed certificate.
     pub auto: bool,
     pub self_signed_years: u64,
     pub skip_client_san_verification: bool,
     pub versions: TlsVersions,
-    /// Under Go's names, in the order of preference; none: all.
+    /// Go cipher suite names in order of preference. Empty means all.
     pub cipher_suites: Vec<String>,
 }
 
-/// Whose certificates are taken, of those that an authority vouches for.
+/// Restricts which CA-verified certificates are accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
     #[default]
@@ -53,19 +53,19 @@ pub enum TlsVersions {
 }
 
 impl TlsFlags {
-    /// Neither a certificate nor a key.
+    /// Returns whether neither a certificate nor a key is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.cert_file.as_os_str().is_empty() && self.key_file.as_os_str().is_empty()
     }
 
-    /// Whoever connects must show a certificate.
+    /// Returns whether incoming connections must present a certificate.
     #[must_use]
     pub fn asks(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca_file.as_os_str().is_empty()
     }
 
-    /// A certificate that is given is not made.
+    /// An explicit certificate overrides automatic TLS.
     fn check_auto(&mut self, flag: &'static str, notes: &mut Vec<Note>) -> Result<(), String> {
         if self.auto && !self.is_empty() {
             let message = "ignoring auto TLS since certs given".to_owned();
@@ -78,13 +78,13 @@ impl TlsFlags {
         Ok(())
     }
 
-    /// There is a certificate, or will be one.
+    /// Returns whether a certificate is set or will be generated.
     fn can_serve(&self) -> bool {
         self.auto || !self.is_empty()
     }
 }
 
-/// The flags, and whether the listeners fit them.
+/// Validates the flags and checks the listeners against them.
 pub(super) fn check(values: &Values<'_>, urls: &Addresses, notes: &mut Vec<Note>) -> Result<TlsConfig, String> {
     let tls = flags(values, notes)?;
     for (flag, urls, tls) in [
@@ -133,7 +133,7 @@ fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String
         auto: values.boolean("peer-auto-tls"),
         self_signed_years: client.self_signed_years,
         skip_client_san_verification: values.boolean("peer-skip-client-san-verification"),
-        // Whoever speaks there is one of ours.
+        // All peers run Conclave, so they support TLS 1.3.
         versions: if versions == TlsVersions::Both { TlsVersions::Only13 } else { versions },
         cipher_suites,
     };
@@ -174,7 +174,7 @@ fn list(values: &Values<'_>, name: &str) -> Vec<String> {
     values.text(name).split(',').map(str::trim).filter(|one| !one.is_empty()).map(str::to_owned).collect()
 }
 
-/// One kind of listener: its flag, its URLs and the TLS that they would have.
+/// One kind of listener, with its flag, URLs and TLS settings.
 struct Listeners<'a> {
     flag: &'static str,
     urls: &'a [Endpoint],
@@ -182,8 +182,8 @@ struct Listeners<'a> {
 }
 
 impl Listeners<'_> {
-    /// URLs that promise TLS need a certificate; those that promise none are warned about where others can connect, or
-    /// refused if the operator wants it so.
+    /// TLS URLs require a certificate. Plaintext URLs beyond loopback cause a warning, or an error with
+    /// `secure_by_default`.
     fn check(&self, secure_by_default: bool, notes: &mut Vec<Note>) -> Result<(), String> {
         let Self { flag, urls, tls } = *self;
         for url in urls {
@@ -224,7 +224,7 @@ impl Listeners<'_> {
     }
 }
 
-/// In etcd's words, which differ for each kind.
+/// Returns etcd's error message for this kind of listener.
 fn without_certificate(flag: &str, url: &Endpoint) -> String {
     match flag {
         "listen-peer-urls" => format!(

@@ -1,16 +1,16 @@
-//! `--auth-token`: what a client shows after its password. `simple`, or `jwt` and its options, as etcd reads them.
+//! Parses `--auth-token` as etcd does: `simple`, or `jwt` with options.
 
 use std::{path::PathBuf, time::Duration};
 
 use super::{Note, value};
 
-/// What signed tokens are made and recognised with.
+/// Settings for signing and verifying JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtConfig {
-    /// As RFC 7518 names it.
+    /// The algorithm's name in RFC 7518.
     pub sign_method: String,
     pub public_key: Option<PathBuf>,
-    /// None: tokens are recognised and not made.
+    /// If `None`, tokens can be verified but not issued.
     pub private_key: Option<PathBuf>,
     pub ttl: Duration,
 }
@@ -18,7 +18,7 @@ pub struct JwtConfig {
 /// etcd's `auth.DefaultTTL`.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
-/// None: simple tokens.
+/// Returns `None` for simple tokens.
 pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Result<Option<JwtConfig>, String> {
     let refused = |why: &str| Err(format!("--auth-token: auth: invalid auth options: {why}"));
     let mut parts = text.split(',');

@@ -1,4 +1,4 @@
-//! Where spans of calls go, and of how many calls.
+//! Trace export and sampling settings.
 
 use super::Values;
 
@@ -7,12 +7,12 @@ const MILLION: u64 = 1_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TracesConfig {
-    /// Of the collector, `host:port`.
+    /// The collector's `host:port`.
     pub address: String,
     pub service_name: String,
-    /// Empty: none.
+    /// Empty if unset.
     pub instance_id: String,
-    /// Of calls whose caller is in no trace.
+    /// The sampling rate for calls without a parent trace.
     pub per_million: u32,
 }
 

@@ -1,11 +1,11 @@
-//! The URLs that members and clients are reached at.
+//! Client and peer URLs.
 
 use std::{fmt, net::IpAddr, path::PathBuf};
 
-/// `http://host:port` or `https://host:port` with nothing behind it.
+/// `http://host:port` or `https://host:port`, without a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
-    /// It says https. The first field, so that URLs are sorted as their texts are.
+    /// The scheme is https. This field comes first so that URLs sort by scheme, as their strings do.
     pub tls: bool,
     /// An address, `localhost` or another name.
     pub host: String,
@@ -24,10 +24,10 @@ impl fmt::Display for Url {
 }
 
 impl Url {
-    /// One URL, with etcd's words for what is wrong with it.
+    /// Parses a URL.
     ///
     /// # Errors
-    /// What to change.
+    /// Returns etcd's message if the URL is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
@@ -54,7 +54,7 @@ impl Url {
         Ok(Self { tls, host: host.to_owned(), port })
     }
 
-    /// What can be bound: an address or localhost, since a name may mean other hosts too.
+    /// Requires an IP address or `localhost`, because other names may resolve to other hosts.
     pub(super) fn check_bindable(&self) -> Result<(), String> {
         if self.host == "localhost" || self.host.parse::<IpAddr>().is_ok() {
             Ok(())
@@ -100,10 +100,10 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// As etcd reads them: what stands behind `unix://` is the path, which may be relative.
+    /// Parses an endpoint as etcd does. The text after `unix://` is the path, which may be relative.
     ///
     /// # Errors
-    /// What to change.
+    /// Fails if the URL is invalid or the path is empty.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let (tls, path) = match text.split_once(':') {
@@ -117,7 +117,7 @@ impl Endpoint {
         }
     }
 
-    /// A list of them, sorted and each once, as etcd keeps them.
+    /// Parses a comma-separated list, sorted and deduplicated as in etcd.
     pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
         let mut all = text.split(',').map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         all.sort();
@@ -145,7 +145,7 @@ impl Endpoint {
         other
     }
 
-    /// It promises TLS.
+    /// Returns whether the scheme uses TLS.
     #[must_use]
     pub fn tls(&self) -> bool {
         match self {
@@ -165,7 +165,7 @@ impl Endpoint {
         self.network().is_none_or(Url::is_loopback)
     }
 
-    /// What its certificate must be for: of a socket, etcd's clients want to see the name of the file.
+    /// Returns the name that the certificate must be valid for. For a socket, etcd clients expect the file name.
     #[must_use]
     pub fn server_name(&self) -> String {
         match self {

@@ -1,4 +1,4 @@
-//! Values as Go's flag package reads them, because start lines were written for it.
+//! Parses values as Go's flag package does, for compatibility with etcd command lines.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(super) fn number(text: &str) -> Option<u64> {
     u64::from_str_radix(&plain, radix).ok()
 }
 
-/// `time.ParseDuration`: numbers with fractions, each with a unit, added up. Negative ones are nowhere of use here.
+/// `time.ParseDuration`: a sum of decimal numbers, each with a unit. Negative durations are not supported.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
     if text == "0" {
@@ -83,7 +83,7 @@ fn nanoseconds(number: &str, unit: &str) -> Option<u128> {
         return None;
     }
     let whole: u128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    // More digits than an hour has nanoseconds say nothing.
+    // Further digits are below one nanosecond, even for hours.
     let fraction = &fraction[..fraction.len().min(15)];
     let parts: u128 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
     let scale = 10_u128.pow(u32::try_from(fraction.len()).expect("at most 15"));

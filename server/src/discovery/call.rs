@@ -1,4 +1,4 @@
-//! Calls to the cluster that holds a registry. There are a handful in a member's life.
+//! Calls to the discovery cluster. A member makes only a few.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -17,10 +17,10 @@ use crate::{
     unary,
 };
 
-/// The other cluster, and how it is reached.
+/// A client for the discovery cluster.
 pub(super) struct Service<'a> {
     registry: &'a Registry,
-    /// Where some endpoint has TLS.
+    /// Set if any endpoint uses TLS.
     tls: Option<TlsConnector>,
 }
 
@@ -30,7 +30,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
 impl<'a> Service<'a> {
     /// # Errors
-    /// Names the flag and the file that cannot be used, and why.
+    /// Fails if a TLS file is unusable. The error names the flag and file.
     pub(super) fn new(registry: &'a Registry) -> Result<Self, String> {
         let secure = registry.endpoints.iter().any(|endpoint| address(registry, endpoint).0);
         Ok(Self { registry, tls: secure.then(|| connector(&registry.tls)).transpose()? })
@@ -67,12 +67,12 @@ fn connector(flags: &RegistryTls) -> Result<TlsConnector, String> {
         key: File::new("--discovery-key", &flags.key_file),
     });
     let mut config = client_config(&TlsFlags::default(), &trusting, shown.as_ref())?;
-    // Go's servers insist on it.
+    // Go's gRPC servers require ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Asks the endpoints one after the other until one answers.
+/// Tries each endpoint in turn until a call succeeds.
 pub(super) async fn call<Reply: Message + Default>(
     service: &Service<'_>,
     token: &str,

@@ -1,4 +1,4 @@
-//! A DNS client for SRV records, which the system's own resolver does not give: one question, one answer.
+//! A minimal DNS client for SRV records, which the system resolver does not provide.
 
 use std::{
     io,
@@ -12,11 +12,11 @@ use tokio::{
     time::timeout,
 };
 
-/// resolv.conf(5): a server may take so long, each is asked so often, and no more than so many are.
+/// The defaults of resolv.conf(5): the query timeout, attempts per server, and maximum servers.
 const PATIENCE: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 2;
 const MOST_SERVERS: usize = 3;
-/// Records taken from one answer; a cluster has far fewer members.
+/// Maximum records read from one response. A cluster has far fewer members.
 pub(super) const MOST_RECORDS: usize = 256;
 
 const SRV: u16 = 33;
@@ -25,7 +25,7 @@ const HEADER: usize = 12;
 const TRUNCATED: u16 = 0x0200;
 const NO_SUCH_NAME: u16 = 3;
 
-/// One member of a service (RFC 2782).
+/// An SRV record (RFC 2782).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Record {
     pub(super) priority: u16,
@@ -33,7 +33,7 @@ pub(super) struct Record {
     pub(super) port: u16,
 }
 
-/// Where to ask, and what to put behind a name that is not found.
+/// The name servers and search domains.
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     pub(super) servers: Vec<SocketAddr>,
@@ -41,7 +41,7 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// As the system has it.
+    /// Reads the system's configuration.
     pub(super) fn of_the_system() -> Self {
         Self::parse(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
     }
@@ -66,7 +66,7 @@ impl Resolver {
         resolver
     }
 
-    /// The records of a name, the preferred ones first.
+    /// Looks up the SRV records of `name`, sorted by priority.
     pub(super) async fn srv(&self, name: &str) -> Result<Vec<Record>, String> {
         let names = std::iter::once(name.to_owned()).chain(self.search.iter().map(|domain| format!("{name}.{domain}")));
         for name in names {
@@ -78,7 +78,7 @@ impl Resolver {
         Err(format!("lookup {name}: no such host"))
     }
 
-    /// None: there is no such name.
+    /// Returns `None` if the name does not exist.
     async fn ask(&self, name: &str) -> Result<Option<Vec<Record>>, String> {
         let id = rand::random();
         let question = question(name, id).ok_or_else(|| format!("lookup {name}: this is no name"))?;
@@ -108,7 +108,7 @@ impl Resolver {
     }
 }
 
-/// By UDP, and by TCP if the answer does not fit.
+/// Queries over UDP, and retries over TCP if the response is truncated.
 async fn exchange(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let local: SocketAddr = if server.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(local).await?;
@@ -117,7 +117,7 @@ async fn exchange(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; 4096];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // Another answer than ours is somebody's guess.
+        // Ignore responses with another ID, which may be spoofed.
         if length >= HEADER && answer[..2] == question[..2] {
             answer.truncate(length);
             break;
@@ -135,9 +135,9 @@ async fn exchange(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// None for what is no name: an empty label, or one that is too long.
+/// Encodes a query. Returns `None` if a label is empty, or a label or the name is too long.
 fn question(name: &str, id: u16) -> Option<Vec<u8>> {
-    // One question, and recursion is wanted.
+    // One question, with the recursion desired flag.
     let mut message = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in name.trim_end_matches('.').split('.') {
         let length = u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length))?;
@@ -188,7 +188,8 @@ fn short(message: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(message.get(at..at + 2)?.try_into().ok()?))
 }
 
-/// A name, and where it ends. Pointers lead backwards only, so that it ends.
+/// Parses a name and returns it with its end offset. Only backward pointers are allowed, which with the length limit
+/// ensures termination.
 fn name(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let (mut text, mut end) = (String::new(), None);
     loop {
@@ -228,12 +229,12 @@ mod tests {
 
     use super::*;
 
-    /// An answer with two records, whose names point into each other.
+    /// Builds a response with two records that use name compression.
     fn answer(id: u16) -> Vec<u8> {
         let mut message = question("_etcd-server._tcp.a.test", id).unwrap();
         message[2..4].copy_from_slice(&[0x81, 0x80]);
         message[7] = 2;
-        // "a.test" begins behind the header and two labels.
+        // "a.test" starts after the header and two labels.
         let domain = u16::try_from(HEADER + 13 + 5).unwrap() | 0xc000;
         for (priority, port, host) in [(2, 2381, "m1"), (1, 2380, "m0")] {
             let data =
@@ -290,7 +291,7 @@ mod tests {
             let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let resolver = Resolver { servers: vec![server.local_addr().unwrap()], search: vec!["test".to_owned()] };
             let serve = async {
-                // The name as it is does not exist; with what the system puts behind it, it does.
+                // The name exists only with the search domain appended.
                 for found in [false, true] {
                     let mut asked = [0; 512];
                     let (length, from) = server.recv_from(&mut asked).await.unwrap();

@@ -1,14 +1,15 @@
-//! Who the members of a new cluster are, where the start line does not name them: from DNS ([`srv`]) or from a registry in
-//! another cluster ([`registry`]).
+//! Discovers the initial members from DNS ([`srv`]) or from a [`registry`] in another cluster.
 //!
-//! Asked once, before a member's folder is made; a member that has one knows its cluster, whatever these say later. What comes
-//! out is what `--initial-cluster` would have said, so everything behind it is the same.
+//! Discovery runs once, before the data directory is created; later changes to its sources have no effect. The result
+//! is equivalent to `--initial-cluster`.
 //!
-//! *Invariants*
-//! - Answers are the network's: whatever they hold, they are read within bounds or refused (`dns::tests::garbage`).
-//! - No wait without a bound, but the one for members that have not come yet, which an end interrupts.
+//! # Invariants
 //!
-//! *Not here*: what the flags mean (`config`), what becomes of the answer (`server`, `node`).
+//! - Responses are untrusted. They are parsed within bounds or rejected (`dns::tests::garbage`).
+//! - Every request has a timeout. Only waiting for the registry and the other members is unbounded, and shutdown
+//!   interrupts it.
+//!
+//! `config` parses the flags; `server` and `node` use the result.
 //!
 //! References: etcd `client/pkg/srv`, `server/etcdserver/api/v3discovery`; RFC 1035, 2782.
 
@@ -25,10 +26,10 @@ pub use srv::for_clients;
 
 use crate::config::{Config, Discovery, Endpoint};
 
-/// The members of a new cluster, this one among them, by name.
+/// Returns the initial members by name, including this one.
 ///
 /// # Errors
-/// In etcd's words, where it has any.
+/// Fails if discovery fails, with etcd's message where one exists.
 pub async fn members(config: &Config, how: &Discovery) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     match how {
         Discovery::Srv(domain) => srv::members(config, domain).await,

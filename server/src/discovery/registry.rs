@@ -1,5 +1,5 @@
-//! Members from a registry: each writes itself under a token into another cluster, and waits until as many are there as were
-//! asked for. Keys and values are those of etcd's discovery, so that members of both kinds find the same place.
+//! Registry discovery: each member registers under a token in another cluster, and waits until the expected number have
+//! done so. Keys and values are compatible with etcd's discovery.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,11 +11,11 @@ use crate::{
     members::member_id,
 };
 
-/// Between two looks at who has come, and after a failure at first; each failure doubles it.
+/// The poll interval, and the initial retry delay, which doubles with each failure.
 const LOOK: Duration = Duration::from_millis(500);
 const MOST_DOUBLINGS: u32 = 8;
 
-/// Who has written itself, in the order in which they came.
+/// The registered members, in order of registration.
 struct Registered(Vec<(String, String)>);
 
 pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
@@ -60,7 +60,7 @@ async fn authenticate(registry: &Registry, service: &Service<'_>) -> Result<Stri
 }
 
 impl Registered {
-    /// Only the first ones are members.
+    /// Fails if `size` other members registered first.
     fn place_for(&self, own_key: &str, size: usize) -> Result<(), String> {
         let ahead = self.0.iter().take_while(|(key, _)| key != own_key).count();
         if ahead >= size { Err("discovery: cluster is full".to_owned()) } else { Ok(()) }
@@ -73,7 +73,7 @@ struct Door<'a> {
 }
 
 impl Door<'_> {
-    /// A registry that does not answer is waited for, as by etcd: members and registry may start together.
+    /// Retries indefinitely, as etcd does, because members and the registry may start together.
     async fn insist<Reply: prost::Message + Default>(&self, path: &str, request: &impl prost::Message) -> Reply {
         let mut failures = 0;
         loop {
@@ -103,7 +103,7 @@ impl Door<'_> {
     }
 
     async fn registered(&self, prefix: &str) -> Registered {
-        // Everything below the folder: a slash's successor is a zero.
+        // Read all keys under the prefix: `0` is the character after `/`.
         let mut found = self.range(&format!("{prefix}/"), format!("{prefix}0").into_bytes()).await;
         found.sort_by_key(|kv| kv.create_revision);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();

@@ -35,11 +35,11 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
     Ok(members)
 }
 
-/// Where clients reach the members that the SRV records `_etcd-client._tcp.DOMAIN` and `_etcd-client-ssl._tcp.DOMAIN` name,
-/// with their priorities; `service` is put behind the records' names.
+/// Returns the client URLs and priorities in the SRV records `_etcd-client._tcp.DOMAIN` and
+/// `_etcd-client-ssl._tcp.DOMAIN`. `service` is a suffix for the service names.
 ///
 /// # Errors
-/// If there are none.
+/// Fails if there are no records.
 pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, String> {
     let resolver = Resolver::of_the_system();
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
@@ -68,7 +68,8 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     Ok(found.map_err(|error| format!("lookup {host}: {error}"))?.collect())
 }
 
-/// Which record is this member, its address says; the others get numbers for names, as they have none here.
+/// Names the records. This member is identified by its address; the others are numbered, because SRV records carry no
+/// member names.
 async fn named(
     name: &str,
     scheme: &str,

@@ -1,4 +1,4 @@
-//! Writes that are not in the store yet, over a view of it.
+//! Pending writes, layered over a view of the store.
 
 use std::{
     cell::RefCell,
@@ -10,12 +10,12 @@ use self_cell::self_cell;
 
 use super::{Cursor, Family, Key, Read, View, rocks::RocksCursor, writes::Writes};
 
-/// One cursor a family, made when it is needed first.
+/// One lazily created cursor per family.
 pub(super) type Finders<'v> = [Option<RocksCursor<'v>>; Family::ALL.len()];
 type SharedFinders<'v> = RefCell<Finders<'v>>;
 
 self_cell!(
-    /// The newest view, and cursors that go to and fro in it: to make one costs more than to go anywhere with it.
+    /// The newest view with reusable cursors. Creating a cursor costs more than seeking with one.
     struct Base {
         owner: View,
         #[not_covariant]
@@ -23,9 +23,9 @@ self_cell!(
     }
 );
 
-/// Writes over a view; reads through the batch see them. [`super::Engine::write`] makes them part of the store.
+/// Writes layered over a view. Reads through the batch see them, and [`super::Engine::write`] commits them.
 ///
-/// Entries of one batch must read each other's writes, for they are applied one after the other and written together.
+/// Entries are applied one at a time but written together, so each must see the writes of earlier ones.
 pub struct Batch {
     base: Base,
     families: [Writes; Family::ALL.len()],
@@ -48,10 +48,9 @@ impl Batch {
         self.set(key, None);
     }
 
-    /// Of each key what `get` says; all are of one family. The store is asked for many at once, which costs it less, and least if
-    /// they ascend.
+    /// Looks up several keys of one family. This is cheaper than separate `get` calls, especially for ascending keys.
     ///
-    /// It may end early, behind values of `enough` bytes together. Where exactly differs from store to store.
+    /// The result may stop early once the values total `enough` bytes. The exact point depends on the engine.
     #[must_use]
     pub fn get_each(&self, keys: &[Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
         let own: Vec<_> = keys.iter().map(|key| self.own(key)).collect();
@@ -60,7 +59,7 @@ impl Batch {
         own.into_iter().map_while(|own| own.cloned().or_else(|| found.next())).collect()
     }
 
-    /// What this batch made of a key, if anything.
+    /// Returns this batch's own write to `key`, if any.
     fn own(&self, key: &Key<'_>) -> Option<&Option<Bytes>> {
         let writes = &self.families[key.family() as usize];
         if writes.is_empty() { None } else { writes.get(key.bytes().as_ref()) }
@@ -68,7 +67,7 @@ impl Batch {
 
     fn set(&mut self, key: &Key<'_>, value: Option<Bytes>) {
         let encoded = key.encode();
-        // What stands in the other families follows from these, or is written when a batch happens to end.
+        // The other families are derived from these, or depend on where batches end.
         if matches!(key.family(), Family::Log | Family::Leases | Family::Auth | Family::Members) {
             let digest = crc32c::crc32c_append(crc32c::crc32c(&encoded), value.as_deref().unwrap_or_default());
             self.digest = self.digest.wrapping_add(digest);
@@ -106,7 +105,7 @@ impl Batch {
         self.base.with_dependent(|view, finders| view.first_from(family, at, &mut finders.borrow_mut()))
     }
 
-    /// The sum of the checksums of its writes. Over several batches it is the same wherever they end.
+    /// Returns the sum of the writes' checksums. The total over several batches does not depend on their boundaries.
     #[must_use]
     pub fn digest(&self) -> u32 {
         self.digest
@@ -118,7 +117,7 @@ impl Batch {
         self.bytes
     }
 
-    /// Keys that were put or deleted.
+    /// Returns the number of keys put or deleted.
     pub(super) fn keys(&self) -> usize {
         self.families.iter().map(Writes::len).sum()
     }
@@ -128,12 +127,12 @@ impl Batch {
         self.families.iter().all(Writes::is_empty)
     }
 
-    /// What was written in one family.
+    /// Returns the writes to one family.
     pub(super) fn written(&self, family: Family) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
         self.families[family as usize].range(&[], Unbounded).map(|(key, value)| (key.as_slice(), value.as_ref()))
     }
 
-    /// What was written, by family and key; no value means deleted.
+    /// Returns all writes, ordered by family and key. `None` is a delete.
     pub(super) fn into_writes(self) -> impl Iterator<Item = (Family, Vec<u8>, Option<Bytes>)> {
         let families = Family::ALL.into_iter().zip(self.families);
         families.flat_map(|(family, writes)| writes.into_all().map(move |(key, value)| (family, key, value)))

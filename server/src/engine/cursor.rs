@@ -1,8 +1,8 @@
-//! One way to walk a family in key order, whatever it is read from.
+//! A cursor that iterates over a family in key order, for either engine or a batch.
 
 use super::{memory::MemoryCursor, rocks::RocksCursor, writes};
 
-/// Stands on an entry while [`Cursor::valid`]; what it lends is good until it moves.
+/// Points at an entry while [`Cursor::valid`]. Borrowed keys and values last until it moves.
 pub struct Cursor<'a>(Inner<'a>);
 
 enum Inner<'a> {
@@ -27,7 +27,7 @@ impl<'a> Cursor<'a> {
         Self(Inner::Merged(Box::new(merged)))
     }
 
-    /// Whether it stands on an entry; false at the end, for good.
+    /// Returns whether the cursor points at an entry. Once false, it stays false.
     #[must_use]
     pub fn valid(&self) -> bool {
         match &self.0 {
@@ -85,7 +85,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// The overlay's next put is `head` when it stands at or below the base's entry; else the base's entry is current.
+/// Merges an overlay into a base cursor. `head` is the overlay's next put if that sorts at or before the base's entry;
+/// otherwise the base's entry is current.
 struct Merged<'a> {
     base: Cursor<'a>,
     overlay: writes::Range<'a>,
@@ -93,7 +94,7 @@ struct Merged<'a> {
 }
 
 impl<'a> Merged<'a> {
-    /// Finds the smallest of both that is not deleted. Each round either ends or moves one of them forward.
+    /// Moves to the smallest live entry of either side. Each iteration returns or advances a side.
     fn settle(&mut self) {
         self.head = None;
         loop {

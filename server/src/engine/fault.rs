@@ -1,4 +1,4 @@
-//! How the store says that it cannot be opened, or that this member cannot go on.
+//! Errors from opening the store, and fatal store failures.
 
 use std::{
     fmt, fs,
@@ -19,9 +19,9 @@ const ADVICE_CORRUPT: &str = "What is on disk is not what was written: the disk,
 const ADVICE_HEALING: &str = "Start this member again: if the others are a majority without it, it takes their state in \
      the place of its own. Otherwise restore a backup. The disk, its controller or the memory of this machine may be failing";
 
-/// In the folder of a store that was found damaged while it was used; it holds what was found.
+/// The corruption report, a file in the directory of a store that was found corrupt while in use.
 const NOTE: &str = "damaged";
-/// Where this process would leave it.
+/// The path at which this process writes that report.
 static NOTE_AT: OnceLock<PathBuf> = OnceLock::new();
 
 const ADVICE_SPACE: &str = "The disk is full. Nothing that was acknowledged is lost: free space or grow the volume, then \
@@ -31,7 +31,7 @@ const ADVICE_IO: &str = "Nothing that was acknowledged is lost: the raft log hol
      kernel's log for the disk, then start this member again; if the error comes back, replace the disk, remove this \
      member from its cluster and add it again under a new id";
 
-/// What cannot be opened, and why; the text says what to do. No file was changed.
+/// The store cannot be opened. The message includes the remedy. No file was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process has it open.
@@ -40,10 +40,10 @@ pub enum OpenError {
     /// Files are damaged, missing or of another format.
     #[error("store: {0}")]
     Corrupt(String),
-    /// There is no room.
+    /// The disk is full.
     #[error("store: {0}")]
     Full(String),
-    /// The file system refused.
+    /// Another I/O error occurred.
     #[error("store: {0}")]
     Io(String),
 }
@@ -53,19 +53,19 @@ impl OpenError {
         Self::Corrupt(format!("{}: {error}. {ADVICE_CORRUPT}", path.display()))
     }
 
-    /// Of a file operation beside RocksDB's.
+    /// Converts an error from a file operation outside RocksDB.
     pub(super) fn io(path: &Path, error: &io::Error) -> Self {
         let text = format!("{}: {error}", path.display());
         if failure::is_full(error.kind()) { Self::Full(format!("{text}. {ADVICE_SPACE}")) } else { Self::Io(text) }
     }
 
-    /// Stops this member, which cannot go on without the store that it was to open.
+    /// Stops this member, which cannot run without its store.
     #[cold]
     pub(super) fn stop(self) -> ! {
         stop(self.cause(), self.to_string())
     }
 
-    /// One word for machines.
+    /// Returns the machine-readable cause.
     #[must_use]
     pub fn cause(&self) -> &'static str {
         match self {
@@ -75,7 +75,7 @@ impl OpenError {
         }
     }
 
-    /// Sorts what RocksDB answered. Its lock is told from other I/O errors by its text: it has no kind of its own.
+    /// Classifies a RocksDB error. A lock conflict has no error kind, so it is recognized by its message.
     pub(super) fn new(path: &Path, error: &rocksdb::Error) -> Self {
         let text = error.to_string();
         match error.kind() {
@@ -99,7 +99,7 @@ impl OpenError {
     }
 }
 
-/// RocksDB's own word for it, or the kernel's: it has no kind that the crate shows.
+/// Matches RocksDB's or the kernel's message, because the crate exposes no error kind for a full disk.
 fn is_full(error: &rocksdb::Error) -> bool {
     let text = error.to_string();
     text.contains("No space left") || text.contains("Disk quota exceeded")
@@ -113,15 +113,15 @@ fn advice(error: &rocksdb::Error) -> &'static str {
     }
 }
 
-/// Stops this member: what it holds is not what it wrote, and whatever it would answer or build on it could be wrong.
-/// Other rooms call it when a key or value of theirs does not decode.
+/// Stops this member because its stored data is invalid, so any response could be wrong. Other modules call this when a
+/// key or value does not decode.
 #[cold]
 pub fn fatal(context: &str, error: impl fmt::Display) -> ! {
     stop("data-damaged", format!("store: {context}: {error}. {ADVICE_CORRUPT}"))
 }
 
-/// Stops this member because RocksDB failed. Final: after a failed write or sync it is unknown what is on disk, and only
-/// a restart reads it back.
+/// Stops this member after a RocksDB error. After a failed write or sync the disk's state is unknown, and only a
+/// restart rereads it.
 #[cold]
 pub(super) fn failed(action: &str, error: &rocksdb::Error) -> ! {
     let cause = match error.kind() {
@@ -132,19 +132,20 @@ pub(super) fn failed(action: &str, error: &rocksdb::Error) -> ! {
     stop(cause, format!("store: cannot {action}: {error}. {}", advice(error)))
 }
 
-/// From now on [`condemn`] leaves its note with the store in this folder; one that is there is void. The first call counts.
+/// Sets the directory in which [`condemn`] writes its report, and removes any old report. Only the first call sets the
+/// directory.
 pub fn note_damage_in(store: &Path) {
     let _ = (fs::remove_file(store.join(NOTE)), NOTE_AT.set(store.join(NOTE)));
 }
 
-/// What the process before found wrong with the store in this folder.
+/// Returns the corruption report that the previous process left in `store`, if any.
 #[must_use]
 pub fn condemned(store: &Path) -> Option<String> {
     fs::read(store.join(NOTE)).ok().map(|note| String::from_utf8_lossy(&note).into_owned())
 }
 
-/// Stops this member for damage that is its own, so that another member's state would heal it. That is not known of what
-/// [`fatal`] is for: a defect of this program would meet all members alike, and all would give up their states.
+/// Stops this member for local corruption, which another member's state can repair. Errors passed to [`fatal`] may not
+/// be local: a bug would affect all members, and all would discard their state.
 #[cold]
 pub fn condemn(found: &str) -> ! {
     let leave = |path: &PathBuf| {
@@ -157,7 +158,7 @@ pub fn condemn(found: &str) -> ! {
 }
 
 fn stop(cause: &'static str, text: String) -> ! {
-    // A test sees the same stop as a panic, which it can catch and show.
+    // Panic in tests, so that they can catch and report the failure.
     if cfg!(test) {
         panic!("{text}");
     }

@@ -1,7 +1,8 @@
-//! What the writer found where it asked for the first entry from some key on.
+//! Caches the results of the writer's seeks.
 //!
-//! Each key that is created or deleted asks so for its piece of the count index. There are few pieces and each is overwritten all the
-//! time, so the store would search thousands of versions for what the writer wrote there itself (`docs/decisions/storage.md`).
+//! Every key creation or deletion seeks to its bucket of the count index. The few buckets are overwritten constantly,
+//! so the store would search thousands of versions for a value that the writer itself wrote
+//! (`docs/decisions/storage.md`).
 
 use std::{
     collections::BTreeMap,
@@ -10,19 +11,19 @@ use std::{
 
 use bytes::Bytes;
 
-/// What an entry takes beside its bytes: three allocations and its place in the tree.
+/// Per-entry overhead in bytes: three allocations and a slot in the tree.
 const OVERHEAD: usize = 128;
 
-/// Entries of one family, each with a stretch in front of it in which the store has none. Stretches do not overlap.
+/// Cached entries of one family, each with a preceding range known to be empty. The ranges do not overlap.
 pub(super) struct Firsts {
     entries: BTreeMap<Vec<u8>, First>,
     bytes: usize,
-    /// Beyond so many bytes all is forgotten.
+    /// The cache is cleared when it exceeds this many bytes.
     most: usize,
 }
 
 struct First {
-    /// The least key from which it is known to be the first.
+    /// The smallest key whose seek is known to land on this entry.
     from: Vec<u8>,
     value: Bytes,
 }
@@ -42,13 +43,13 @@ impl Firsts {
         self.entries.is_empty()
     }
 
-    /// The first entry at or above `at`; none: that is not known.
+    /// Returns the first entry at or above `at`, or `None` on a cache miss.
     pub(super) fn get(&self, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
         let (key, first) = self.entries.range::<[u8], _>((Included(at), Unbounded)).next()?;
         (first.from.as_slice() <= at).then(|| (key.clone(), first.value.clone()))
     }
 
-    /// The store said that this is the first entry at or above `from`.
+    /// Records that `key` is the first entry at or above `from`.
     pub(super) fn found(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
         self.forget(&key);
         let first = First { from, value };
@@ -57,7 +58,7 @@ impl Firsts {
         self.keep_bound();
     }
 
-    /// The key is put or deleted.
+    /// Updates the cache for a put or delete.
     pub(super) fn written(&mut self, key: &[u8], value: Option<&Bytes>) {
         let Some(value) = value else { return self.forget(key) };
         let Some((next, first)) = self.entries.range_mut::<[u8], _>((Included(key), Unbounded)).next() else { return };
@@ -66,7 +67,7 @@ impl Firsts {
             first.value = value.clone();
             self.keep_bound();
         } else if first.from.as_slice() <= key {
-            // It cuts the stretch in two.
+            // The new key splits the empty range.
             let from = std::mem::replace(&mut first.from, [key, &[0]].concat());
             self.bytes = self.bytes + first.from.len() - from.len();
             self.found(from, key.to_vec(), value.clone());

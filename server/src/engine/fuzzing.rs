@@ -1,4 +1,4 @@
-//! Keys of the store: read back as they were written, and in the order of what they say.
+//! Fuzzes key encoding for round trips and order preservation.
 
 use std::{borrow::Cow, cmp::Ordering};
 
@@ -14,7 +14,7 @@ pub(crate) fn keys(input: &[u8]) {
     assert!(left == right || !Key::idx_prefix(left).starts_with(&Key::idx_prefix(right)));
     let superseded = Key::Idx { key: Cow::Borrowed(left), revision: Revision(i64::MAX), sub: Sub(0) };
     assert_eq!(Key::decode(Family::Idx, &superseded.encode()), Ok(superseded));
-    // Whatever passes for a key.
+    // Any bytes that decode as a key.
     let (Ok(a), Ok(b)) = (Key::decode(family, left), Key::decode(family, right)) else { return };
     assert_eq!((a.encode(), b.encode()), (left.to_vec(), right.to_vec()));
     if let Some(order) = order(&a, &b) {
@@ -22,7 +22,7 @@ pub(crate) fn keys(input: &[u8]) {
     }
 }
 
-/// Nothing for two of different kinds.
+/// Returns the logical order of two keys, or `None` if their kinds differ.
 fn order(a: &Key<'_>, b: &Key<'_>) -> Option<Ordering> {
     Some(match (a, b) {
         (Key::Log { revision: a, sub: c }, Key::Log { revision: b, sub: d }) => (a, c).cmp(&(b, d)),

@@ -1,4 +1,4 @@
-//! What may go once the floor has risen above it. Both engines ask here, and whoever hands the store on.
+//! Decides which history can be dropped after compaction. Both engines and snapshot export use this rule.
 
 use super::{Family, Key};
 use crate::{
@@ -9,13 +9,13 @@ use crate::{
 /// Layout byte of the values in `gone` (`docs/disk-format.md`).
 const GONE_V1: u8 = 1;
 
-/// Whether an entry of `family` serves no read at or above `floor`, the compacted revision.
+/// Returns whether no read at or above `floor`, the compacted revision, needs this entry:
 ///
-/// - `log` below the floor: compaction keeps the events of the floor itself for a watch that starts there.
-/// - `idx` superseded at or below the floor: it leads only reads below its revision.
-/// - `gone` deleted at or below the floor: who reads at the floor must not see the key anyway.
+/// - `log` entries below the floor. Events at the floor remain for a watch that starts there.
+/// - `idx` entries superseded at or below the floor, which serve only earlier reads.
+/// - `gone` entries deleted at or below the floor, whose keys are invisible at the floor anyway.
 ///
-/// What does not decode stays: its reader stops the member and says so, while here it would vanish silently.
+/// Undecodable entries are kept, so that a reader reports the corruption instead of it vanishing silently.
 #[must_use]
 pub fn droppable(family: Family, key: &[u8], value: &[u8], floor: Revision) -> bool {
     match family {
@@ -36,7 +36,7 @@ fn change_of_idx(key: &[u8]) -> Option<Revision> {
     i64::try_from(u64::from_be_bytes(*revision)).ok().map(Revision)
 }
 
-/// The deletion revision: a LEB128 varint behind the layout byte.
+/// Parses the deletion revision, a LEB128 varint after the layout byte.
 fn deletion(value: &[u8]) -> Option<Revision> {
     let (&GONE_V1, varint) = value.split_first()? else { return None };
     let mut revision = 0_i64;

@@ -1,7 +1,7 @@
-//! The disk format of keys: every key there is, and how its bytes order.
+//! The on-disk encoding of all keys.
 //!
-//! A variant's bytes order as its fields do, whatever the user's bytes are. `docs/disk-format.md` is the same list in
-//! prose, and golden vectors in the tests keep it readable for ever.
+//! A variant's encoding sorts in the order of its fields, for any user bytes. `docs/disk-format.md` documents the
+//! format, and golden vectors in the tests pin it.
 
 use std::borrow::Cow;
 
@@ -58,7 +58,7 @@ impl Family {
     }
 }
 
-/// Every key there is on disk.
+/// A key in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Key<'a> {
     /// Current version of a user key (the encoded key is the user key).
@@ -76,7 +76,7 @@ pub enum Key<'a> {
     },
     /// A deleted user key.
     Gone(&'a [u8]),
-    /// Where a piece of the count index ends (`mvcc` says how).
+    /// The upper bound of a count index bucket (see `mvcc`).
     Count(&'a [u8]),
     Lease(LeaseId),
     LeaseKey {
@@ -87,7 +87,7 @@ pub enum Key<'a> {
     Request(&'a [u8]),
     /// Age order of the remembered outcomes.
     RequestAge(u64),
-    /// How authentication stands.
+    /// The authentication status.
     AuthStatus,
     /// By name.
     User(&'a [u8]),
@@ -95,14 +95,14 @@ pub enum Key<'a> {
     Role(&'a [u8]),
     Member(MemberId),
     Meta(MetaKey),
-    /// An alarm of a member, under etcd's number of its type.
+    /// A member's alarm, with etcd's type number.
     Alarm {
         kind: i32,
         member: MemberId,
     },
-    /// What a member is able to do.
+    /// A member's capabilities.
     MemberVersion(MemberId),
-    /// What may lie below a prefix of user keys.
+    /// The quota for a prefix of user keys.
     Quota(&'a [u8]),
 }
 
@@ -111,11 +111,11 @@ pub enum Key<'a> {
 pub enum MetaKey {
     /// Applied index and term, ConfState, revision, compacted revision: one value, so that they never disagree.
     Applied,
-    /// Where an entry that is written in pieces goes on.
+    /// The resume point of an entry that is written in several batches.
     Resume,
-    /// The version of the cluster, the way back to an earlier one, and the agreed level.
+    /// The cluster version, downgrade target and agreed feature level.
     ClusterVersion,
-    /// The members that the cluster began with.
+    /// The cluster's initial members.
     Founders,
 }
 
@@ -132,7 +132,7 @@ impl MetaKey {
     }
 }
 
-/// Bytes that are no key of their family.
+/// Bytes that are not a valid key of their family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a key of {} bytes in family {} is not in the disk format", .length, .family.name())]
 pub struct Malformed {
@@ -149,7 +149,7 @@ const AUTH_STATUS: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
-// The records of `meta` that there is one of for each member or prefix. No other key begins so.
+// Prefixes of the per-member and per-prefix records in `meta`. No other key starts with them.
 const ALARM: &[u8] = b"alarm/";
 const MEMBER_VERSION: &[u8] = b"version/";
 const QUOTA: &[u8] = b"quota/";
@@ -179,7 +179,7 @@ impl<'a> Key<'a> {
         self.bytes().into_owned()
     }
 
-    /// The same, borrowed where they are the user's own.
+    /// Like `encode`, but borrows where possible.
     pub(super) fn bytes(&self) -> Cow<'_, [u8]> {
         match self {
             Self::Cur(key) | Self::Gone(key) | Self::Count(key) => Cow::Borrowed(key),
@@ -204,19 +204,19 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// What all `User` keys begin with.
+    /// The prefix of all `User` keys.
     pub const USERS: &'static [u8] = &[USER];
-    /// What all `Role` keys begin with.
+    /// The prefix of all `Role` keys.
     pub const ROLES: &'static [u8] = &[ROLE];
-    /// What all `Alarm` keys begin with.
+    /// The prefix of all `Alarm` keys.
     pub const ALARMS: &'static [u8] = ALARM;
-    /// What all `MemberVersion` keys begin with.
+    /// The prefix of all `MemberVersion` keys.
     pub const MEMBER_VERSIONS: &'static [u8] = MEMBER_VERSION;
-    /// What all `Quota` keys begin with.
+    /// The prefix of all `Quota` keys.
     pub const QUOTAS: &'static [u8] = QUOTA;
 
-    /// What all `Idx` keys of one user key begin with, and no other's do: the user key with each zero byte written as
-    /// `00 ff`, closed by `00 01`. The close sorts below any continuation, so shorter keys come first.
+    /// Returns the prefix unique to one user key's `Idx` entries: the key with each zero byte escaped as `00 ff`,
+    /// terminated by `00 01`. The terminator sorts below any continuation, so shorter keys come first.
     #[must_use]
     pub fn idx_prefix(key: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(key.len() + 16);
@@ -230,10 +230,10 @@ impl<'a> Key<'a> {
         bytes
     }
 
-    /// Reads a key back.
+    /// Decodes a key.
     ///
     /// # Errors
-    /// If the bytes are none of the family's.
+    /// Fails if the bytes are not a valid key of `family`.
     pub fn decode(family: Family, bytes: &'a [u8]) -> Result<Self, Malformed> {
         let malformed = Malformed { family, length: bytes.len() };
         let key = match family {
@@ -290,7 +290,7 @@ fn sortable(kind: i32) -> [u8; 4] {
     (kind.cast_unsigned() ^ (1 << 31)).to_be_bytes()
 }
 
-/// (revision, sub) in twelve bytes that order as they do; revisions on disk are never negative.
+/// Encodes (revision, sub) in twelve order-preserving bytes. Stored revisions are never negative.
 fn place(revision: Revision, sub: Sub) -> [u8; 12] {
     let mut bytes = [0; 12];
     let revision = u64::try_from(revision.0).expect("a change has a positive revision");

@@ -1,12 +1,12 @@
-//! RocksDB's manifest (the list of its files), checked before RocksDB reads it.
+//! Validates RocksDB's manifest (its list of files) before RocksDB reads it.
 //!
-//! RocksDB takes a record that it cannot read for the end of the list, as if the process had died while it wrote there:
-//! a damaged length in the middle silently takes the store back to an earlier flush. And a type byte that damage turned
-//! into one of a recycled log sends its reader (11.8.1, `db/log_reader.cc`) round the same record for ever. So a record
-//! that is unsound while sound ones follow, or that no write of RocksDB's can have left half, refuses the start here.
+//! RocksDB treats an unreadable record as an interrupted final write, so a corrupt length in the middle silently rolls
+//! the store back to an earlier flush. A type byte corrupted into a recycled-log type makes its reader loop forever
+//! (11.8.1, `db/log_reader.cc`). This module therefore rejects an invalid record that is followed by valid ones, or
+//! that no interrupted write could produce.
 //!
-//! The format is LevelDB's log format: blocks of 32 KiB, in them records of a masked CRC-32C over type and data, the
-//! data's length in two bytes and the type in one, little-endian; no record crosses a block.
+//! The format is LevelDB's log format: 32 KiB blocks of records, which never cross a block. A record header holds a
+//! masked CRC-32C of type and data, a two-byte length and a one-byte type, little-endian.
 
 use std::{fs::File, io::Read, path::Path};
 
@@ -14,16 +14,16 @@ use super::OpenError;
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
-/// What RocksDB adds to a rotated checksum (`util/crc32c.h`).
+/// The constant that RocksDB adds to a rotated checksum (`util/crc32c.h`).
 const MASK: u32 = 0xa282_ead8;
-/// Whole, first, middle and last; a manifest has no others. 0 is what was allocated and not written.
+/// A manifest uses only the types full, first, middle and last. Type 0 is preallocated space.
 const LAST_TYPE: u8 = 4;
 
-/// Refuses a store whose list of files is damaged. What is missing altogether is for RocksDB to say.
+/// Rejects a store with a corrupt manifest. A missing manifest is left for RocksDB to report.
 pub(super) fn check(folder: &Path) -> Result<(), OpenError> {
     let Ok(current) = std::fs::read_to_string(folder.join("CURRENT")) else { return Ok(()) };
     let path = folder.join(current.trim_end());
-    // A `CURRENT` that is empty names the folder itself.
+    // An empty `CURRENT` resolves to the directory itself.
     let Some(mut file) = File::open(&path).ok().filter(|_| path.is_file()) else { return Ok(()) };
     let mut unsound = None;
     for number in 0.. {
@@ -36,7 +36,7 @@ pub(super) fn check(folder: &Path) -> Result<(), OpenError> {
         let found = inspect(&block);
         let rotten = match found {
             Found::Rotten(at) => Some(at),
-            // What is sound behind it was written later: it was sound once itself.
+            // A later valid record proves that the invalid one was once complete.
             _ if unsound.is_some() && sound_at(&block, 0).is_some() => unsound,
             _ => None,
         };
@@ -54,7 +54,7 @@ pub(super) fn check(folder: &Path) -> Result<(), OpenError> {
 #[derive(Clone, Copy)]
 enum Found {
     Sound,
-    /// From here on nothing can be read, and that may be how a write ended.
+    /// Unreadable from this offset, possibly because of an interrupted write.
     Torn(usize),
     Rotten(usize),
 }
@@ -69,11 +69,11 @@ fn inspect(block: &[u8]) -> Found {
             None => return Found::Torn(at),
         }
     }
-    // What is left of a whole block is filler; of the last one, a head that was not finished.
+    // The remainder is padding or, in the last block, an incomplete header.
     Found::Sound
 }
 
-/// The length of the record, head included, if it is sound.
+/// Returns the record's length including its header, if it is valid.
 fn sound_at(block: &[u8], at: usize) -> Option<usize> {
     let head = block.get(at..)?.first_chunk::<HEADER>()?;
     let masked = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);

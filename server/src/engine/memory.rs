@@ -1,14 +1,14 @@
-//! The in-memory twin of the store: what RocksDB without a log and with `atomic_flush` may show and may leave, decided
-//! by a seed.
+//! The in-memory engine: a seeded model of RocksDB with `atomic_flush` and no WAL.
 //!
-//! - *A crash* goes back to a batch at or after the last flush that was asked for: RocksDB also flushes when a memtable
-//!   is full, and whether that came in time is chance.
-//! - *Dropped history stays dropped.* Files are unlinked at once, whoever reads, and no crash brings them back. Only
-//!   what was flushed lies in files and can go.
-//! - *Which part of it goes is chance*: a file goes when all of it may, a filter runs when a compaction does.
+//! - *A crash* rolls back to a random batch at or after the last requested flush, because RocksDB also flushes when a
+//!   memtable fills.
+//! - *Dropped history stays dropped.* Files are unlinked immediately, even under readers, and a crash does not restore
+//!   them. Only flushed data can be dropped.
+//! - *The dropped subset is random*: RocksDB unlinks only fully obsolete files, and runs filters only during
+//!   compaction.
 //!
-//! Every entry keeps its versions by the sequence of their batch, as a memtable does. So a view is a number, and taking
-//! one costs the same whatever the store holds. A version is forgotten when neither a view nor a crash can reach it.
+//! As in a memtable, each entry keeps its versions by batch sequence number, so a view is just a number and its cost
+//! does not depend on the store's size. A version is removed once neither a view nor a crash can reach it.
 
 use std::{
     cell::Cell,
@@ -24,25 +24,25 @@ use rand_chacha::ChaCha8Rng;
 use super::{Batch, Family, Key, MetaKey, Size, history::droppable};
 use crate::types::Revision;
 
-/// One in how many batches is followed by a flush that nobody asked for. Small, so that short simulations see many.
+/// One in this many batches triggers a spontaneous flush. It is small so that short simulations see many.
 const FLUSH_ONE_IN: u32 = 16;
-/// One in how many of those is followed by a compaction, whose filters drop history.
+/// One in this many spontaneous flushes triggers a compaction, which drops history.
 const COMPACT_ONE_IN: u32 = 4;
 
-/// What happened to a twin and those it came from by crashes, for the simulator's report.
+/// Event counts for the simulator's report, accumulated across crashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryCounts {
     /// Crashes that lost at least one batch.
     pub rollbacks: u64,
     /// Batches lost by them.
     pub batches_lost: u64,
-    /// Flushes that nobody asked for.
+    /// Spontaneous flushes.
     pub own_flushes: u64,
-    /// Entries of history that went.
+    /// History entries dropped.
     pub dropped: u64,
 }
 
-/// A store that a crash leaves as RocksDB might. Clones are the same store.
+/// An in-memory store with RocksDB's crash behaviour. Clones share the store.
 #[derive(Clone)]
 pub struct MemoryEngine {
     shared: Arc<Mutex<Twin>>,
@@ -55,11 +55,11 @@ struct Twin {
     families: [BTreeMap<Vec<u8>, Versions>; Family::ALL.len()],
     /// Number of the last batch.
     sequence: u64,
-    /// A crash goes back to this batch at most.
+    /// The oldest batch that a crash can roll back to.
     flushed: u64,
-    /// How many views stand at each sequence.
+    /// The number of open views at each sequence.
     views: BTreeMap<u64, usize>,
-    /// Entries with a version that is hidden since that sequence, oldest first.
+    /// Entries with a version that was superseded at the given sequence, oldest first.
     hidden: VecDeque<(u64, Family, Vec<u8>)>,
     floor: Revision,
     rng: ChaCha8Rng,
@@ -68,7 +68,7 @@ struct Twin {
 }
 
 impl MemoryEngine {
-    /// An empty store. `seed` decides what is flushed and dropped when.
+    /// Creates an empty store. `seed` determines spontaneous flushes and history drops.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with(Twin::new(ChaCha8Rng::seed_from_u64(seed)))
@@ -78,7 +78,7 @@ impl MemoryEngine {
         Self { shared: Arc::new(Mutex::new(twin)) }
     }
 
-    /// What the end of the process now would leave, drawn from `rng`. This one stays as it is; drop it.
+    /// Returns a state that a crash now could leave, chosen by `rng`. `self` is unchanged and should be dropped.
     #[must_use]
     pub fn crash(&self, rng: &mut impl Rng) -> Self {
         let twin = self.lock();
@@ -117,7 +117,7 @@ impl MemoryEngine {
         MemoryView { engine: self.clone(), sequence }
     }
 
-    /// Other entries take the place of all, durably.
+    /// Durably replaces all entries.
     pub(super) fn replace(&self, entries: Vec<(Family, Vec<u8>, Bytes)>) {
         let mut twin = self.lock();
         twin.sequence += 1;
@@ -130,7 +130,7 @@ impl MemoryEngine {
     }
 
     pub(super) fn write(&self, batch: Batch) {
-        // The batch's view takes the lock when it goes, so it must be gone before ours.
+        // Dropping the batch's view takes the lock, so consume the batch first.
         let writes: Vec<_> = batch.into_writes().collect();
         let mut twin = self.lock();
         twin.sequence += 1;
@@ -167,7 +167,7 @@ impl MemoryEngine {
 
     pub(super) fn rewrite_history(&self) {
         let mut twin = self.lock();
-        // RocksDB flushes what it is asked to rewrite.
+        // RocksDB flushes before a manual compaction.
         twin.flushed = twin.sequence;
         twin.drop_history(Part::All);
         twin.forget();
@@ -249,10 +249,10 @@ impl Twin {
         }
     }
 
-    /// Takes droppable entries out of what was flushed. Views lose them too, as they lose unlinked files.
+    /// Drops obsolete history from the flushed state. Open views lose it too, as with unlinked files.
     fn drop_history(&mut self, part: Part) {
         let Self { families, rng, flushed, floor, counts, .. } = self;
-        // A prefix of `log` goes, file by file; the filters reach any part.
+        // `log` loses a prefix, file by file. Compaction filters can drop any subset.
         let all = part == Part::All || rng.random();
         let first_file_kept: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
         for family in [Family::Log, Family::Idx, Family::Gone] {
@@ -276,12 +276,12 @@ impl Twin {
     }
 }
 
-/// What is visible at `sequence`.
+/// Returns the value visible at `sequence`.
 fn at(versions: &Versions, sequence: u64) -> Option<&Bytes> {
     versions.iter().rev().find(|(written, _)| *written <= sequence)?.1.as_ref()
 }
 
-/// The twin as it was after one batch.
+/// A view of the in-memory engine after one batch.
 pub(super) struct MemoryView {
     engine: MemoryEngine,
     sequence: u64,
@@ -321,7 +321,7 @@ impl MemoryView {
     }
 }
 
-/// Looks each next entry up anew, so that it holds no lock between steps.
+/// Looks up each entry separately, so that it holds no lock between steps.
 pub(super) struct MemoryCursor<'a> {
     view: &'a MemoryView,
     family: Family,

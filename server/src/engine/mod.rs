@@ -1,35 +1,30 @@
-//! Ordered bytes on disk.
+//! Ordered key-value storage.
 //!
-//! The store is a set of *families*, each an ordered map of bytes. One [`Batch`] over several families becomes visible
-//! as a whole, and after a crash is there as a whole or not at all. There is no log here: what was written since the
-//! last flush is lost in a crash, always a suffix of the batches, in all families at the same batch. Whoever uses the
-//! engine keeps a log of its own and finds out by [`Engine::persisted`] where to go on.
+//! The store is a set of *families*, each an ordered map of bytes. A [`Batch`] is atomic across families, both for
+//! readers and in a crash. There is no write-ahead log: a crash loses a suffix of the batches since the last flush, the
+//! same in all families. The caller keeps its own log, and uses [`Engine::persisted`] to find where to resume.
 //!
-//! Two stores stand behind the same types: RocksDB, and an in-memory twin whose crashes are drawn from a seed. A test
-//! runs the same scripts on both. The twin exists because RocksDB has threads and a clock, which a simulator in one
-//! thread cannot have.
+//! The same types wrap two engines: RocksDB, and an in-memory engine with seeded crashes. Tests run the same scripts on
+//! both. The single-threaded simulator needs the second because RocksDB uses threads and a clock.
 //!
 //! # Invariants
 //!
-//! - This is the only room that names RocksDB (`tests/tests/tidy.rs`).
-//! - [`Key`] is the disk format: no key is made or read in another place (golden vectors in `tests.rs`).
-//! - After a crash the store is a prefix of its batches, never less than the last flush (`tests.rs`, both engines).
+//! - No other module uses RocksDB (`tests/tests/tidy.rs`).
+//! - Only [`Key`] encodes and decodes keys (golden vectors in `tests.rs`).
+//! - After a crash, the store holds a prefix of its batches that includes the last flush (`tests.rs`, both engines).
 //! - Nothing at or above the floor is dropped (`tests.rs` and `tests/reclaim.rs`, both engines).
-//! - A view does not change, except that history may vanish from it: [`Engine::drop_history`] unlinks files under its
-//!   readers. Callers drop only what no permitted read consults, and past reads check the compacted revision afterwards.
-//! - A store that cannot read or write never returns: the process ends ([`fatal`]), for an answer from half a store
-//!   would be wrong. Block checksums are verified on every read from disk, and those of RocksDB's list of files before it
-//!   reads it (`tests/damage.rs`). Damage to the last record of that list takes the store back to an earlier flush, as a
-//!   crash in the middle of it would, which is found by comparing it with the raft log.
-//! - Another store takes the place of this one ([`Engine::replace`]) at once and durably, under open views
-//!   (`tests/replace.rs`, both engines).
-//! - Compacting everything changes no read, and takes what was overwritten or deleted off the disk (`tests/squeeze.rs`).
-//! - Memory is bounded by [`EngineOptions`], whatever the number of keys: indexes and filters live in the cache too
+//! - A view is immutable, except that [`Engine::drop_history`] unlinks files under its readers. Callers drop only
+//!   history that no valid read needs, and past reads check the compacted revision afterwards.
+//! - A read or write failure stops the process ([`fatal`]), because a partial store would give wrong results. Block
+//!   checksums are verified on every disk read, and the manifest's before RocksDB opens it (`tests/damage.rs`).
+//!   Corruption of the manifest's last record rolls the store back to an earlier flush, like a crash; comparison with
+//!   the Raft log detects that.
+//! - [`Engine::replace`] is atomic and durable, even with open views (`tests/replace.rs`, both engines).
+//! - A full compaction changes no read, and removes overwritten and deleted data from disk (`tests/squeeze.rs`).
+//! - [`EngineOptions`] bounds memory for any number of keys, because indexes and filters are in the cache too
 //!   (`tests/reclaim.rs`, a million keys).
 //!
-//! # Not here
-//!
-//! What the bytes of values mean (`mvcc`, `lease`, `members`, `state`); when to flush and what to drop (`node`).
+//! `mvcc`, `lease`, `members` and `state` define the values. `node` decides when to flush and drop history.
 
 mod fault;
 mod key;
@@ -81,10 +76,10 @@ use recent::Recent;
 use rocks::RocksView;
 use stores::{Stores, Tables};
 
-/// What an engine may use.
+/// An engine's resource limits.
 #[derive(Clone, Debug)]
 pub struct EngineOptions {
-    /// Blocks, indexes, filters, memtables and the values that were written last, together.
+    /// Total memory for blocks, indexes, filters, memtables and recently written values.
     pub block_cache_bytes: usize,
     /// Memtables of all families, charged to the block cache; at most half of it is sensible.
     pub memtable_bytes: usize,
@@ -93,23 +88,23 @@ pub struct EngineOptions {
 }
 
 impl Default for EngineOptions {
-    /// A million keys of 256 B, loaded by 1,000 clients, overwritten and compacted, peaked at 412 MB of resident memory with 144
-    /// and 56 MB (`make scale`); this leaves room below 400. What the cache has no room for is in the kernel's.
+    /// With 144 and 56 MB, a million 256 B keys, loaded by 1,000 clients, overwritten and compacted, peaked at 412 MB
+    /// resident (`make scale`). These values stay below 400 MB. The kernel's page cache holds blocks that do not fit.
     fn default() -> Self {
         Self { block_cache_bytes: 112 << 20, memtable_bytes: 56 << 20, max_open_files: 1024 }
     }
 }
 
-/// So few that a simulated writer meets values that are in them and values that are not.
+/// Small, so that simulations see both cache hits and misses.
 const RECENT_IN_MEMORY: usize = 4 << 10;
 
 impl EngineOptions {
-    /// The part of the cache that holds the values which were written last.
+    /// The share of the cache for recently written values.
     fn recent_bytes(&self) -> usize {
         self.block_cache_bytes / 16
     }
 
-    /// The rest of it.
+    /// The share of the cache left for RocksDB.
     fn block_bytes(&self) -> usize {
         self.block_cache_bytes - self.recent_bytes()
     }
@@ -128,7 +123,7 @@ enum Store {
     Memory(MemoryEngine),
 }
 
-/// What is to take the place of all that a store holds.
+/// New contents that will replace the whole store.
 pub struct Replacement(Entries);
 
 enum Entries {
@@ -137,7 +132,7 @@ enum Entries {
 }
 
 impl Replacement {
-    /// Keys rise within a family, and one family follows the other in the order of [`Family::ALL`].
+    /// Adds an entry. Keys must ascend within a family, and families must follow the order of [`Family::ALL`].
     pub fn add(&mut self, key: &Key<'_>, value: Bytes) {
         match &mut self.0 {
             Entries::Rocks(tables) => tables.add(key.family(), &key.bytes(), &value),
@@ -151,9 +146,9 @@ impl Replacement {
 pub struct View {
     seen: Arc<Seen>,
     recent: Arc<Recent>,
-    /// It has at least so many of the batches that `recent` has counted.
+    /// A lower bound on the number of batches in this view, as counted by `recent`.
     batches: u64,
-    /// Of a view that [`View::hastily`] lends: whether a scan has ended early.
+    /// Set for views from [`View::hastily`]. Records whether a scan ended early.
     gave_up: Option<Arc<AtomicBool>>,
 }
 
@@ -162,7 +157,7 @@ enum Seen {
     Memory(MemoryView),
 }
 
-/// What can be read: a [`View`], or a [`Batch`] over one, which sees its own writes.
+/// Read access to a [`View`], or to a [`Batch`], which sees its own writes.
 pub trait Read {
     fn get(&self, key: &Key<'_>) -> Option<Bytes>;
     /// Entries of `family` with `from <= key < to` in key order, in encoded form; no `to` means to the end.
@@ -171,47 +166,46 @@ pub trait Read {
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)>;
 }
 
-/// A stretch of a family that is compacted in one go.
+/// A key range of one family that is compacted in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     family: Family,
-    /// Inclusive; none: the first and the last key.
+    /// Inclusive bounds. `None` means unbounded.
     from: Option<Vec<u8>>,
     to: Option<Vec<u8>>,
 }
 
-/// Bytes of a store.
+/// The size of a store in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// In files that are part of the store, and what is written and not flushed.
+    /// Live files plus unflushed writes.
     pub on_disk: u64,
-    /// Of them, an estimate of what is not garbage.
+    /// The estimated part of that which is live data.
     pub in_use: u64,
 }
 
 impl Engine {
-    /// Opens the store in `path`, and makes it if it is not there.
+    /// Opens the store in `path`, creating it if necessary.
     ///
     /// # Errors
-    /// If it is in use, damaged or not accessible.
+    /// Fails if the store is locked, corrupt or inaccessible.
     pub fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
         Stores::open(path, options).map(|stores| Self::of(stores, options))
     }
 
-    /// Opens the store in `path` to read what was flushed last; it must not be written. `notes`: a folder for what the
-    /// store notes of the opening.
+    /// Opens the last flushed state in `path` read-only. `notes` is the directory for RocksDB's info log.
     ///
     /// # Errors
-    /// If it is not there, damaged or not accessible.
+    /// Fails if the store is missing, corrupt or inaccessible.
     pub fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
         Stores::open_to_look(path, options, notes).map(|stores| Self::of(stores, options))
     }
 
-    /// How many tables its folder has that its list of files does not name, which [`Engine::open`] would remove: a crash left
-    /// them, or the list lost its end. For a store that is only looked at.
+    /// Counts the table files of a read-only store that its manifest does not list, which [`Engine::open`] would
+    /// delete. They come from a crash or a truncated manifest.
     ///
     /// # Errors
-    /// If one that the list names is not there in its size. An opening looks at the first few only.
+    /// Fails if a listed table is missing or has the wrong size. Opening checks only the first few.
     pub fn unlisted_tables(&self) -> Result<usize, OpenError> {
         match &self.store {
             Store::Rocks(stores) => stores.current().unlisted_tables(),
@@ -223,7 +217,7 @@ impl Engine {
         Self { store: Store::Rocks(Arc::new(stores)), recent: Arc::new(Recent::new(options.recent_bytes())) }
     }
 
-    /// The in-memory twin of seed 0, for tests that need no crash.
+    /// Creates an in-memory engine with seed 0, for tests that need no crash.
     #[must_use]
     pub fn memory() -> Self {
         MemoryEngine::new(0).into()
@@ -240,7 +234,7 @@ impl Engine {
         View { seen: Arc::new(seen), recent: Arc::clone(&self.recent), batches, gave_up: None }
     }
 
-    /// Writes all of the batch or, after a crash, none of it. Not durable before a flush covers it.
+    /// Writes the batch atomically. It is not durable until a flush.
     pub fn write(&self, batch: Batch) {
         self.recent.note(batch, |batch| match &self.store {
             Store::Rocks(stores) => stores.current().write(batch),
@@ -248,7 +242,7 @@ impl Engine {
         });
     }
 
-    /// Begins what is to take the place of all that there is; only the last one that was begun may be used.
+    /// Starts building a replacement for the whole store. Only the most recent one may be used.
     #[must_use]
     pub fn replacement(&self) -> Replacement {
         Replacement(match &self.store {
@@ -257,11 +251,11 @@ impl Engine {
         })
     }
 
-    /// Everything goes and the other entries are there instead, durably: a crash leaves all of the old or all of the new.
-    /// Views that are open keep what they saw. Blocks, and goes with no write at the same time.
+    /// Replaces the store's contents atomically and durably. Open views keep the old contents. This blocks, and must
+    /// not run concurrently with a write.
     ///
     /// # Panics
-    /// If the replacement is not this engine's.
+    /// Panics if the replacement belongs to another kind of engine.
     pub fn replace(&self, by: Replacement) {
         self.recent.replace(|| match (&self.store, by.0) {
             (Store::Rocks(stores), Entries::Rocks(tables)) => {
@@ -272,7 +266,7 @@ impl Engine {
         });
     }
 
-    /// Makes all that was written durable, in all families together. Blocks.
+    /// Makes all writes durable, atomically across families. Blocks.
     pub fn flush(&self) {
         match &self.store {
             Store::Rocks(stores) => stores.current().flush(),
@@ -289,10 +283,12 @@ impl Engine {
         }
     }
 
-    /// History that only reads below `floor` need may go: `log` entries with revision < `floor`, whole files at once;
-    /// `idx` and `gone` entries with revision <= `floor`, when their files are next compacted. Views do not protect
-    /// it, and a crash does not bring it back, so `floor` is at most the *durable* compacted revision and below every
-    /// reader that must not be disturbed. Blocks.
+    /// Drops history that only reads below `floor` need. Whole files of `log` entries with revision < `floor` are
+    /// unlinked immediately; `idx` and `gone` entries with revision <= `floor` are dropped at their next compaction.
+    /// Blocks.
+    ///
+    /// Views do not protect this history and a crash does not restore it, so `floor` must be at most the *durable*
+    /// compacted revision, and below every reader that must not fail.
     pub fn drop_history(&self, floor: Revision) {
         match &self.store {
             Store::Rocks(stores) => stores.current().drop_history(floor),
@@ -300,9 +296,11 @@ impl Engine {
         }
     }
 
-    /// What still holds history below `floor`, given to [`Engine::drop_history`] before, in pieces for [`Engine::compact`]:
-    /// then its space comes back. Nothing while that is less than a quarter of the revisions that history spans, so that a
-    /// floor which rises in small steps does not rewrite everything at each. A crash before they are done loses nothing.
+    /// Returns the ranges that still hold history below `floor`, for [`Engine::compact`] to reclaim. Call
+    /// [`Engine::drop_history`] with `floor` first. A crash before they are compacted is harmless.
+    ///
+    /// Returns none while less than a quarter of the history's revisions are stale, so that small increases of the
+    /// floor do not each rewrite everything.
     #[must_use]
     pub fn stale(&self, floor: Revision) -> Vec<Piece> {
         match &self.store {
@@ -314,13 +312,13 @@ impl Engine {
         }
     }
 
-    /// The same in one go. Blocks.
+    /// Compacts all stale ranges. Blocks.
     pub fn rewrite_history(&self, floor: Revision) {
         self.stale(floor).iter().for_each(|piece| self.compact(piece));
     }
 
-    /// All that there is, in pieces that take a second or so each, for [`Engine::compact`]. It makes everything durable
-    /// first, so that what was overwritten or deleted and not flushed is found.
+    /// Splits the whole store into ranges that [`Engine::compact`] handles in about a second each. Flushes first, so
+    /// that unflushed overwrites and deletes are included.
     #[must_use]
     pub fn pieces(&self) -> Vec<Piece> {
         match &self.store {
@@ -332,7 +330,7 @@ impl Engine {
         }
     }
 
-    /// Rewrites a piece without what was overwritten, deleted or dropped. Blocks; writers do not wait for it.
+    /// Rewrites a range without its overwritten, deleted and dropped entries. Blocks the caller, but not writers.
     pub fn compact(&self, piece: &Piece) {
         match &self.store {
             Store::Rocks(stores) => stores.current().compact(piece),
@@ -340,7 +338,7 @@ impl Engine {
         }
     }
 
-    /// A reading of all its files, not yet begun; None: it has none.
+    /// Prepares a scrub of all files. Returns `None` for the in-memory engine.
     #[must_use]
     pub fn scrub(&self) -> Option<Scrub> {
         match &self.store {
@@ -377,9 +375,8 @@ impl From<MemoryEngine> for Engine {
 }
 
 impl View {
-    /// Reads for who must not be held up. A scan steps over each deleted key until a compaction has taken it away, so even one
-    /// that finds nothing may take long. In the view that `read` is lent, a scan ends at a long run of those as if nothing
-    /// were behind it; then what `read` made of that is dropped, and this gives none.
+    /// Runs `read` on a view whose scans give up at a long run of tombstones, and returns `None` if one did. This is
+    /// for latency-sensitive callers: until tombstones are compacted away, even a scan that finds nothing can be slow.
     pub fn hastily<T>(&self, read: impl FnOnce(Self) -> T) -> Option<T> {
         let gave_up = Arc::new(AtomicBool::new(false));
         let found = read(Self { gave_up: Some(Arc::clone(&gave_up)), ..self.clone() });
@@ -391,7 +388,7 @@ impl View {
         self.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
     }
 
-    /// The same from the store, by a cursor that is kept for the next time.
+    /// Like `first_from`, but bypasses the cache and reuses a cursor.
     fn seek<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
         match &*self.seen {
             Seen::Rocks(view) => {
@@ -416,7 +413,7 @@ impl View {
 
 impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
-        // A value that was written lately need not be looked for.
+        // Try the cache of recent writes first.
         let written_last = if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None };
         written_last.or_else(|| match &*self.seen {
             Seen::Rocks(view) => view.get(key.family(), &key.bytes()),

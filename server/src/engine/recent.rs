@@ -1,13 +1,13 @@
-//! The current values that were written last.
+//! Caches recently written current values.
 //!
-//! Each put looks up what it replaces, and systems that coordinate write and read the same keys over and over. The look into
-//! memtables, filters and blocks was a third of what a put cost, and of a get too.
+//! Each put reads the value it replaces, and coordination workloads reuse the same keys. Uncached, that lookup is a
+//! third of the cost of a put or get.
 //!
-//! Batches are numbered, and each value knows its batch. A batch is noted here *before* it is written and counted *after*, and a view
-//! reads the count before it is taken. So what is here is never older than what any view holds; and if the view has its batch, it is
-//! what the view holds.
+//! Each cached value carries its batch number. A batch is cached *before* it is written and counted *after*, and a view
+//! reads the count before taking its snapshot. A cached value is therefore never older than any view's, and equals the
+//! view's value if the view includes its batch.
 //!
-//! A part of the memory is for what the writer found by [`Batch::first_from`]. That is of the newest view only.
+//! Part of the memory caches the results of [`Batch::first_from`], for the newest view only.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -19,19 +19,20 @@ use quick_cache::{Weighter, unsync::Cache};
 
 use super::{Batch, Family, firsts::Firsts};
 
-/// What an entry takes beside its bytes: two allocations, a slot and its links.
+/// Per-entry overhead in bytes: two allocations, a slot and its links.
 const OVERHEAD: usize = 128;
-/// This part is for what the writer found: by default the pieces of the count index of two million keys. One family is asked so.
+/// Divisor for the seek cache's share, which by default fits the count index buckets of two million keys. Only one
+/// family uses it.
 const FIRSTS_PART: usize = 8;
 
-/// Values of `cur` by key. What is not here may be in the store.
+/// Cached values of `cur` by key. A missing key may still be in the store.
 pub(super) struct Recent {
     values: Mutex<Values>,
     found: Mutex<Found>,
     written: AtomicU64,
 }
 
-/// It holds for the store with exactly so many batches.
+/// The seek caches, valid for a store with exactly `batches` batches.
 struct Found {
     families: [Firsts; Family::ALL.len()],
     batches: u64,
@@ -54,7 +55,7 @@ impl Weighter<Box<[u8]>, Noted> for Weight {
 }
 
 impl Recent {
-    /// Holds at most so many bytes.
+    /// Creates a cache of at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
         let (firsts, rest) = (bytes / FIRSTS_PART, bytes - bytes / FIRSTS_PART);
         Self {
@@ -72,18 +73,18 @@ impl Recent {
         self.values.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// So many batches are in the store.
+    /// Returns the number of batches written.
     pub(super) fn written(&self) -> u64 {
         self.written.load(SeqCst)
     }
 
-    /// For a view that has so many batches. Nobody waits for another here: he asks the store.
+    /// Looks up `key` for a view with `batches` batches. Lock contention counts as a miss, so readers never wait.
     pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Bytes> {
         let values = self.values.try_lock().ok()?;
         values.get(key).filter(|noted| noted.batch <= batches).map(|noted| noted.value.clone())
     }
 
-    /// The first entry at or above `at` in a view that has so many batches. `seek` asks that view, where it is not known.
+    /// Returns the first entry at or above `at` in a view with `batches` batches, calling `seek` on a miss.
     pub(super) fn first_from(
         &self,
         family: Family,
@@ -99,7 +100,7 @@ impl Recent {
         firsts.get(at).or_else(|| seek().inspect(|(key, value)| firsts.found(at.to_vec(), key.clone(), value.clone())))
     }
 
-    /// Notes a batch, and has it written.
+    /// Caches a batch's writes, then passes it to `write`.
     pub(super) fn note(&self, batch: Batch, write: impl FnOnce(Batch)) {
         let (mut values, number) = (self.values(), self.written() + 1);
         for (key, value) in batch.written(Family::Cur) {
@@ -108,8 +109,8 @@ impl Recent {
                 continue;
             };
             let noted = Noted { value: value.clone(), batch: number };
-            // What does not grow takes the place of what is there, and the key need not be copied. What grows may not: the
-            // cache would exceed its bound.
+            // Update in place if the value does not grow, which avoids copying the key. A larger value must be
+            // inserted, or the cache would exceed its limit.
             if let Some(mut here) = values.get_mut(key).filter(|here| here.value.len() >= value.len()) {
                 *here = noted;
             } else {
@@ -132,7 +133,7 @@ impl Recent {
         self.values().weight() as usize + self.found().families.iter().map(Firsts::bytes).sum::<usize>()
     }
 
-    /// Another store takes the place of this one. That counts as a batch: views of before have not seen it.
+    /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
         let (mut found, number) = (self.found(), self.written() + 1);
         found.families.iter_mut().for_each(Firsts::clear);

@@ -1,7 +1,7 @@
-//! The store on RocksDB. No other file but `stores.rs`, `scrub.rs`, `tuning.rs` and `fault.rs` names the crate.
+//! The RocksDB engine. Only `stores.rs`, `scrub.rs`, `tuning.rs` and `fault.rs` also use the crate.
 //!
-//! RocksDB's own log is off: the raft log is the log, and each batch carries the applied index. All families are
-//! flushed as one (`atomic_flush`), or after a crash each would come back at another index.
+//! RocksDB's WAL is disabled: the Raft log replaces it, and each batch carries the applied index. All families are
+//! flushed together (`atomic_flush`), so that they recover to the same index.
 
 use std::{
     path::{Path, PathBuf},
@@ -25,19 +25,18 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// Deleted or overwritten entries in a row that a hasty scan steps over: that takes about as long as a list of as many keys.
+/// Maximum consecutive deleted or overwritten entries that a scan in `View::hastily` skips. Skipping costs about as
+/// much as listing.
 const MOST_SKIPPED: u64 = 1000;
 
-/// What a sweep asks of the disk at once: a millisecond or so, for which a sync of the raft log may have to wait.
+/// A sweep's read-ahead: about a millisecond of disk time, which may delay a Raft log sync.
 const READ_AHEAD_BYTES: usize = 512 << 10;
 
-/// How much of the revisions that `idx` spans must be below the floor before it is rewritten. A rewrite reads all of it
-/// and drops at least this part, so each entry is rewritten four times in the long run however small the steps are in
-/// which the floor rises.
+/// `idx` is rewritten once one in this many of its revisions is below the floor. Each rewrite drops at least that
+/// share, so write amplification stays at four even if the floor rises in small steps.
 const REWRITE_PART: i64 = 4;
 
-/// Bytes of a piece that is compacted in one go: a second or two of a disk, for which the thread that asks for it does
-/// nothing else.
+/// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const PIECE_BYTES: u64 = 128 << 20;
 
 self_cell!(
@@ -55,17 +54,17 @@ pub(super) struct Rocks {
     open: Open,
     without_log: WriteOptions,
     only_flushed: ReadOptions,
-    /// What the compaction filters may drop.
+    /// The floor used by the compaction filters.
     floor: Arc<AtomicI64>,
     /// The floor at the last rewrite of history.
     rewritten: AtomicI64,
-    /// Bytes of batches that were written since the last flush that was asked for.
+    /// Bytes written since the last explicit flush.
     unflushed: AtomicU64,
-    /// Behind all that uses it: it may go when the database is closed.
+    /// Must be the last field, so that it is dropped after the database is closed.
     folder: Folder,
 }
 
-/// Its files go with the store, once another one has its place.
+/// The store's directory. Dropping it deletes the files if the store was replaced.
 struct Folder {
     path: PathBuf,
     retired: AtomicBool,
@@ -77,7 +76,7 @@ impl Drop for Folder {
             return;
         }
         let path = std::mem::take(&mut self.path);
-        // What is left behind goes at the next start.
+        // Any leftovers are removed at the next start.
         removal::remove_files(path, |done| {
             if let Err(error) = done {
                 tracing::warn!(target: "conclave", %error, "cannot remove the store of before");
@@ -93,7 +92,7 @@ impl Rocks {
         Self::with(path, options, cache, |store, families| DB::open_cf_descriptors(store, path, families))
     }
 
-    /// Opens what is there for reading alone. The notes that RocksDB makes of every opening go to the folder `notes`.
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
     pub(super) fn open_to_look(
         path: &Path,
         options: &EngineOptions,
@@ -135,7 +134,7 @@ impl Rocks {
         Ok(Self { open, without_log, only_flushed, floor, rewritten, unflushed, folder })
     }
 
-    /// Fills a fresh store with sorted tables, which become its own: they are neither copied nor written again.
+    /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
     pub(super) fn take_over(&self, tables: &[(Family, PathBuf)]) {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
@@ -172,7 +171,7 @@ impl Rocks {
             .saturating_sub(listed.len()))
     }
 
-    /// Another store has its place: its folder goes with the last who reads it.
+    /// Marks this store as replaced. Its files are deleted when the last reader drops it.
     pub(super) fn retire(&self) {
         self.folder.retired.store(true, Ordering::Relaxed);
     }
@@ -199,7 +198,7 @@ impl Rocks {
     }
 
     pub(super) fn write(&self, batch: Batch) {
-        // Growing the buffer would copy it; the batch and each record have a head of 12 bytes at most.
+        // Preallocate to avoid copies. The batch and each record have a header of at most 12 bytes.
         let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
         self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         for (family, key, value) in batch.into_writes() {
@@ -213,14 +212,14 @@ impl Rocks {
     }
 
     pub(super) fn flush(&self) {
-        // What is written meanwhile may be flushed with it or not; it is counted as not.
+        // Concurrent writes may or may not be flushed, so count them as unflushed.
         let before = self.unflushed.load(Ordering::Relaxed);
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families: Vec<&&ColumnFamily> = self.open.borrow_dependent().0.iter().collect();
         self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
         let less = |bytes: u64| Some(bytes.saturating_sub(before));
-        // Two flushes at a time may both count what was there; the first one took it off.
+        // Saturate, because concurrent flushes may subtract the same bytes.
         let _ = self.unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
@@ -236,10 +235,10 @@ impl Rocks {
         let goes = |file: &LiveFile| {
             file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
         };
-        // RocksDB would free them all at once. One that cannot be held goes that way.
+        // Hold the files open so that they are freed gradually. RocksDB frees any others all at once.
         let tables = self.live_files().into_iter().filter(goes).take(removal::MOST_WAITING);
         let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
-        // It drops the files that lie within both bounds, the upper one *included*: that must be a key that may go.
+        // The upper bound is *inclusive*, so it must be a droppable key.
         self.db()
             .delete_file_in_range_cf(self.family(Family::Log), &FIRST.encode(), &last)
             .unwrap_or_else(|error| failed("drop history", &error));
@@ -275,7 +274,7 @@ impl Rocks {
         Family::ALL.into_iter().filter(has_files).flat_map(|family| pieces_of(family, &files)).collect()
     }
 
-    /// In the order of their keys.
+    /// Returns the live files, sorted by start key.
     fn live_files(&self) -> Vec<LiveFile> {
         let mut files = self.db().live_files().unwrap_or_else(|error| failed("list the files", &error));
         files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
@@ -284,26 +283,26 @@ impl Rocks {
 
     pub(super) fn compact(&self, piece: &Piece) {
         let mut options = CompactOptions::default();
-        // Others may compact meanwhile; a writer must not wait for this.
+        // Allow concurrent compactions, so that this one does not stall writers.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let family = self.family(piece.family);
         self.db().compact_range_cf_opt(family, piece.from.as_deref(), piece.to.as_deref(), &options);
     }
 
-    /// A property of all families together.
+    /// Sums a property over all families.
     fn sum(&self, property: &str) -> u64 {
         let of = |family| self.db().property_int_value_cf(self.family(family), property);
         Family::ALL.into_iter().filter_map(|family| of(family).ok().flatten()).sum()
     }
 
-    /// Memtables take memory in blocks, each of eleven at least one; of what was written since the last flush they hold no
-    /// more.
+    /// Returns the memtable size, capped at the unflushed bytes, because each of the eleven memtables allocates at
+    /// least one block.
     fn memtables(&self) -> u64 {
         self.sum("rocksdb.cur-size-all-mem-tables").min(self.unflushed.load(Ordering::Relaxed))
     }
 
-    /// Without files that only a reader of an old view still holds.
+    /// Returns the size of the live files, excluding those held only by old views.
     fn files(&self) -> u64 {
         self.sum("rocksdb.live-sst-files-size")
     }
@@ -317,13 +316,13 @@ impl Rocks {
         let (memtables, files) = (self.memtables(), self.files());
         // RocksDB's estimate can exceed the files for a moment.
         let live = self.sum("rocksdb.estimate-live-data-size").min(files);
-        // What is in memtables counts as both: the part in use is never more than the whole.
+        // Memtables count towards both, so `in_use` never exceeds `on_disk`.
         Size { on_disk: files + memtables, in_use: live + memtables }
     }
 }
 
-/// The files of the deepest level of a family, gathered until a piece is large enough; what lies above them, or in memory,
-/// goes with the piece that it overlaps.
+/// Splits a family into ranges by grouping the files of its deepest level. Data in higher levels or memtables is
+/// compacted with the range that it overlaps.
 fn pieces_of(family: Family, files: &[LiveFile]) -> Vec<Piece> {
     let own = || files.iter().filter(|file| file.column_family_name == family.name());
     let deepest = own().map(|file| file.level).max();
@@ -339,15 +338,15 @@ fn pieces_of(family: Family, files: &[LiveFile]) -> Vec<Piece> {
     pieces
 }
 
-/// Below all changes.
+/// Sorts before all changes.
 const FIRST: Key<'static> = Key::Log { revision: Revision(0), sub: Sub(0) };
 
-/// The last key of `log` that may go, if any may.
+/// Returns the last droppable key of `log`, if any.
 fn last_droppable(floor: Revision) -> Option<Key<'static>> {
     (floor.0 > 0).then(|| Key::Log { revision: Revision(floor.0 - 1), sub: Sub(u32::MAX) })
 }
 
-/// RocksDB would take a folder without its `CURRENT` file for a new one, and sweep the tables in it away.
+/// Rejects a directory with tables but no `CURRENT` file. RocksDB would treat it as new and delete the tables.
 fn refuse_headless(path: &Path) -> Result<(), OpenError> {
     let io = |error: std::io::Error| OpenError::io(path, &error);
     std::fs::create_dir_all(path).map_err(io)?;
@@ -363,7 +362,7 @@ fn refuse_headless(path: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// A snapshot, and how point reads go through it (kept, since making the options costs as much as a read).
+/// A snapshot with its options for point reads, cached because creating them costs as much as a read.
 struct Seen<'a> {
     snapshot: Snapshot<'a>,
     get: ReadOptions,
@@ -395,7 +394,7 @@ impl RocksView {
         values.into_iter().map(value).collect()
     }
 
-    /// With `gave_up` it ends at [`MOST_SKIPPED`], and says so there.
+    /// If `gave_up` is given, the scan stops after skipping [`MOST_SKIPPED`] entries and sets it.
     pub(super) fn scan<'a>(
         &'a self,
         family: Family,
@@ -415,7 +414,7 @@ impl RocksView {
         cursor
     }
 
-    /// Reads ahead, and leaves nothing in the cache.
+    /// Returns a cursor that reads ahead and does not fill the cache.
     pub(super) fn sweep(&self, family: Family, from: &[u8]) -> RocksCursor<'_> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -425,7 +424,7 @@ impl RocksView {
         cursor
     }
 
-    /// A cursor without bounds, which stands nowhere yet.
+    /// Returns an unbounded, unpositioned cursor.
     pub(super) fn walk(&self, family: Family) -> RocksCursor<'_> {
         RocksCursor { inner: self.iterator(family, ReadOptions::default()), gave_up: None }
     }
@@ -480,7 +479,7 @@ impl<'a> RocksCursor<'a> {
         self.check();
     }
 
-    /// An iterator that met a damaged block looks like one that is at its end; only its status tells.
+    /// Checks the iterator's status, which is the only way to distinguish a corrupt block from the end.
     fn check(&self) {
         if self.inner.valid() {
             return;

@@ -1,7 +1,7 @@
-//! Reads every block of the store from the disk, beside the member that uses it.
+//! Verifies every block of the store on disk while the member runs.
 //!
-//! The store is opened once more for that, for reading alone and past both caches: what the member's own reads would be given
-//! is what the disk held when they first asked. So the list of files is tried too, as the next start would.
+//! It opens the store a second time, read-only, and bypasses the block and page caches, which could hide later
+//! corruption. That also validates the manifest, as the next start would.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,12 @@ use rustix::fs::{Mode, OFlags};
 
 use super::{Family, OpenError, manifest, stores};
 
-/// Of one opening, which keeps files on the disk that the member has given up meanwhile.
+/// Bytes read before reopening. An open store pins files that the member has since deleted.
 const STEP_BYTES: usize = 256 << 20;
-/// Read from the disk at a time, and between two rests.
+/// Bytes per disk read, and between pauses.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// How far one reading has come.
+/// The progress of one scrub.
 #[derive(Clone, Debug)]
 pub struct Scrub {
     path: PathBuf,
@@ -33,10 +33,11 @@ impl Scrub {
         self.family == Family::ALL.len()
     }
 
-    /// Reads on. `rest` is called often, and says whether to go on.
+    /// Continues the scrub. `rest` is called frequently, and returns whether to continue.
     ///
     /// # Errors
-    /// What looks like damage; a file that the member has just given up looks so too. The next step tries the same again.
+    /// Returns apparent corruption, which a file that the member just deleted can also cause. The next step retries the
+    /// same data.
     pub fn step(&mut self, rest: &mut dyn FnMut() -> bool) -> Result<(), String> {
         let trouble = match stores::current_place(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
             Err(OpenError::Corrupt(damage)) => return Err(damage),
@@ -47,7 +48,7 @@ impl Scrub {
                 Err(other) => other.to_string(),
             },
         };
-        // Too many open files, say: no reason to give a state up.
+        // Errors such as too many open files do not justify discarding the state.
         tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "a scrub leaves a table out");
         (self.family, self.from) = (self.family + 1, Vec::new());
         Ok(())
@@ -59,7 +60,7 @@ impl Scrub {
         options.set_block_based_table_factory(&table);
         options.set_max_open_files(32);
         options.set_max_file_opening_threads(1);
-        // Not every file system can.
+        // Not every file system supports direct I/O.
         options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
         let families = Family::ALL.map(|family| (family.name(), options.clone()));
         let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
@@ -86,7 +87,7 @@ impl Scrub {
     }
 }
 
-/// When it opens a store RocksDB calls every table that it cannot read a corruption, whatever the kernel said.
+/// While opening a store, RocksDB reports any unreadable table as corruption, regardless of the OS error.
 fn is_damage(error: &rocksdb::Error) -> bool {
     let says = |words| error.as_ref().contains(words);
     says("No such file") || says("Input/output error") || (error.kind() == ErrorKind::Corruption && !says("IO error"))

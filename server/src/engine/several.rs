@@ -1,8 +1,8 @@
-//! Many keys of one family, read together.
+//! Reads many keys of one family at once.
 //!
-//! Leases that end together, and often their keys, are neighbours. To step from one to the next costs a fraction of looking each up in
-//! the index and a block of every table (`docs/decisions/storage.md`). So a cursor reads them for as long as they turn out to be neighbours, and the rest
-//! is looked up.
+//! Leases that expire together, and often their keys, are adjacent. Stepping a cursor is much cheaper than a lookup in
+//! every table (`docs/decisions/storage.md`), so keys are read by cursor while they stay close together, and the rest
+//! are looked up.
 
 use std::borrow::Cow;
 
@@ -10,14 +10,14 @@ use bytes::Bytes;
 
 use super::{Family, Key, Read, Seen, View};
 
-/// Fewer do not pay for making a cursor.
+/// The minimum number of keys that justifies creating a cursor.
 const FEWEST_WALKED: usize = 8;
-/// With more than so many other entries between them, two keys are no neighbours.
+/// Keys with more entries between them do not count as adjacent.
 const MOST_BETWEEN: usize = 3;
-/// Keys that are looked up in one call, at most: RocksDB takes so many at a time, and of the largest size they are 48 MiB.
+/// Maximum keys per multi-get. This is RocksDB's batch size, and amounts to 48 MiB at the largest value size.
 const MOST_AT_ONCE: usize = 32;
 
-/// The values of the first keys.
+/// The values read so far.
 #[derive(Default)]
 struct Found {
     values: Vec<Option<Bytes>>,
@@ -32,7 +32,7 @@ impl Found {
         self.values.push(value);
     }
 
-    /// How many more are likely to make it `enough`. The first one comes alone.
+    /// Estimates how many more keys will reach `enough` bytes. The first key is read alone.
     fn next_at_once(&self, enough: usize) -> usize {
         if self.values.is_empty() { 1 } else { ((enough - self.bytes) / self.largest.max(1)).clamp(1, MOST_AT_ONCE) }
     }
@@ -60,7 +60,7 @@ impl View {
         found.values
     }
 
-    /// The first of `keys`, which ascend, and those that follow it closely.
+    /// Reads ascending `keys` with a cursor while they stay close together.
     fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> Found {
         let behind_last = [&keys[keys.len() - 1][..], &[0]].concat();
         let mut cursor = self.scan(family, &keys[0], Some(&behind_last));

@@ -1,4 +1,4 @@
-//! The folder of the store, in which another store can take its place.
+//! Manages the store's directory, so that a new store can replace the current one.
 //!
 //! ```text
 //! PATH/          files of the first store
@@ -6,8 +6,9 @@
 //! PATH/tables/   sorted tables for the next one, as they are written; nothing relies on them
 //! PATH/next/     the next one, made of them; nothing relies on it before it gets its number
 //! ```
-//! The highest number is the store, and what is left of others is removed at a start. So a crash leaves the old store or
-//! the new one, each whole.
+//!
+//! The highest number is the current store, and start-up removes the others. A crash therefore leaves either the old or
+//! the new store intact.
 
 use std::{
     fs::{self, File},
@@ -25,7 +26,7 @@ use super::{EngineOptions, Family, OpenError, fault::failed, rocks::Rocks, tunin
 const TABLES: &str = "tables";
 const NEXT: &str = "next";
 
-/// A table is closed once it has this size: RocksDB's own tables of the last level are as large.
+/// Target table size, matching RocksDB's tables in the last level.
 const TABLE_BYTES: u64 = 64 << 20;
 
 pub(super) struct Stores {
@@ -41,14 +42,14 @@ impl Stores {
         let Found { number, left } = Found::look(path)?;
         let cache = tuning::cache(options);
         let store = Rocks::open(&place(path, number), options, &cache)?;
-        // Not before its lock is ours: they could be those of a process that runs.
+        // Remove leftovers only while holding the lock, or they could belong to a running process.
         for left in left {
             remove(&left)?;
         }
         Ok(Self::of(path, options, cache, store))
     }
 
-    /// Opens what is there for reading alone. The notes that RocksDB makes of every opening go to the folder `notes`.
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
     pub(super) fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
         let cache = tuning::cache(options);
         let store = Rocks::open_to_look(&current_place(path)?, options, &cache, notes)?;
@@ -63,7 +64,7 @@ impl Stores {
         self.current.load()
     }
 
-    /// Begins another store; what was begun before is gone.
+    /// Starts a replacement store, discarding any unfinished one.
     pub(super) fn replacement(&self) -> Result<Tables, OpenError> {
         let folder = self.path.join(TABLES);
         remove(&folder)?;
@@ -73,8 +74,8 @@ impl Stores {
         Ok(Tables { folder, options, cache, open: None, written: Vec::new() })
     }
 
-    /// Makes a store of the tables and puts it in the place of the current one, durably. Whoever reads the old one goes
-    /// on reading it; the last of them takes its files away.
+    /// Builds a store from `tables` and durably makes it current. Existing readers keep the old store, whose files are
+    /// deleted after the last of them.
     pub(super) fn replace(&self, tables: Tables) -> Result<(), OpenError> {
         let next = self.path.join(NEXT);
         let written = tables.finish();
@@ -89,20 +90,20 @@ impl Stores {
     }
 }
 
-/// Where the store is now.
+/// Returns the current store's directory.
 pub(super) fn current_place(path: &Path) -> Result<PathBuf, OpenError> {
     Ok(place(path, Found::look(path)?.number))
 }
 
-/// Where the store of this number is.
+/// Returns the directory of store `number`.
 fn place(path: &Path, number: u64) -> PathBuf {
     if number == 0 { path.to_owned() } else { path.join(number.to_string()) }
 }
 
 struct Found {
-    /// Of the store.
+    /// The current store's number.
     number: u64,
-    /// Files and folders of stores that were before it, or were to come.
+    /// Leftover files and directories of older or unfinished stores.
     left: Vec<PathBuf>,
 }
 
@@ -148,7 +149,7 @@ fn sync(folder: &Path) -> Result<(), OpenError> {
 type Writer<'a> = SstFileWriter<'a>;
 
 self_cell!(
-    /// RocksDB's writer of one table, and the options that it looks at.
+    /// An SST file writer and the options that it borrows.
     struct Table {
         owner: Options,
         #[not_covariant]
@@ -156,7 +157,7 @@ self_cell!(
     }
 );
 
-/// Tables of a store to come, written in the order of their keys.
+/// The tables of a replacement store, written in key order.
 pub(super) struct Tables {
     folder: PathBuf,
     options: EngineOptions,
@@ -173,7 +174,7 @@ struct Open {
 }
 
 impl Tables {
-    /// Keys rise within a family, and one family follows the other.
+    /// Adds an entry. Keys must ascend within a family, and families must not interleave.
     pub(super) fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
         if self.open.as_ref().is_some_and(|open| open.family != family) {
             self.close();
@@ -196,7 +197,7 @@ impl Tables {
     fn begin(&mut self, family: Family) -> Open {
         let path = self.folder.join(format!("{}.sst", self.written.len()));
         let mut options = tuning::family(family, &self.options, &self.cache, &Arc::default());
-        // RocksDB would gather a mebibyte, and each sync would have all of it to write, or nothing.
+        // With RocksDB's default 1 MiB buffer, each sync would write either a full mebibyte or nothing.
         options.set_writable_file_max_buffer_size(tuning::WRITTEN_BACK_BYTES / 2);
         let table = Table::new(options, |options| {
             let table = SstFileWriter::create(options);

@@ -1,13 +1,13 @@
-//! One pass over a whole family, for who hands the store on.
+//! A sequential pass over a whole family, for exporting the store.
 //!
-//! A scan is made for what clients ask: it reads a block at a time and keeps it in the cache. For a store that is larger than the
-//! kernel's cache that is a wait for the disk every 16 KiB, and it pushes out what clients do ask for.
+//! An ordinary scan reads and caches one block at a time. On a store larger than the page cache, it would wait for the
+//! disk every 16 KiB and evict blocks that clients need.
 
 use self_cell::self_cell;
 
 use super::{Cursor, Family, Read, Seen, View};
 
-/// A cursor keeps the memtables and files of its time from going, so after so many bytes a new one takes its place.
+/// A cursor pins its memtables and files, so it is recreated after this many bytes.
 pub(super) const RENEWED_BYTES: usize = 16 << 20;
 
 self_cell!(
@@ -19,8 +19,8 @@ self_cell!(
     }
 );
 
-/// Walks a family of a view in key order to its end. It borrows nothing, so it can be kept from one piece of work to the next;
-/// meanwhile it holds the memtables and files that there were up to 16 MiB ago.
+/// Iterates over one family of a view in key order. It owns its view, so it can be kept between steps. It pins
+/// memtables and files for at most 16 MiB of progress.
 pub struct Sweep {
     held: Held,
     family: Family,
@@ -28,7 +28,7 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// At the first entry whose encoded key is at or above `from`.
+    /// Starts at the first entry whose encoded key is at or above `from`.
     #[must_use]
     pub fn new(view: View, family: Family, from: &[u8]) -> Self {
         let held = Held::new(view, |view| match &*view.seen {
@@ -38,13 +38,13 @@ impl Sweep {
         Self { held, family, passed: 0 }
     }
 
-    /// The encoded key and the value where it stands; none at the end.
+    /// Returns the current encoded key and value, or `None` at the end.
     #[must_use]
     pub fn entry(&self) -> Option<(&[u8], &[u8])> {
         self.held.with_dependent(|_, cursor| cursor.valid().then(|| (cursor.key(), cursor.value())))
     }
 
-    /// Moves to the next entry, if it stands on one.
+    /// Moves to the next entry, unless at the end.
     pub fn advance(&mut self) {
         let Some((key, value)) = self.entry() else { return };
         let passed = self.passed + key.len() + value.len();

@@ -1,4 +1,4 @@
-//! Both engines by the same scripts; the disk format of keys; what a crash and a flipped bit leave.
+//! Tests both engines with the same scripts, as well as the key format, crashes and corruption.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -242,14 +242,14 @@ fn rocksdb_is_a_store_and_loses_a_suffix_without_a_flush() {
     }
 }
 
-/// What a killed process leaves is its files as they are: a copy of them while it still runs (closing would flush).
-/// A compaction may delete files under the copy, so it is made again until it holds together.
+/// Simulates a kill by copying an open store's files, because closing it would flush. Retries until the copy is
+/// consistent, since a compaction may delete files meanwhile.
 fn killed_copy(from: &std::path::Path, to: &std::path::Path) -> Engine {
     for _ in 0..100 {
         std::fs::create_dir(to).unwrap();
         let files = std::fs::read_dir(from).unwrap().map(|file| file.unwrap().file_name());
         let mut files: Vec<_> = files.filter(|name| name != "LOCK").collect();
-        // The list of files first: what it names is then older than what is copied after it.
+        // Copy the manifest first, so that the files it lists are complete when they are copied.
         files.sort_by_key(|name| !name.to_string_lossy().starts_with("MANIFEST"));
         if files.iter().all(|name| std::fs::copy(from.join(name), to.join(name)).is_ok())
             && let Ok(engine) = Engine::open(to, &small())

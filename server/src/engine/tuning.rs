@@ -1,5 +1,4 @@
-//! RocksDB's settings, and where each number comes from. The figures are those of
-//! `docs/decisions/storage.md` unless another reason is given.
+//! RocksDB settings and their rationale. Figures come from `docs/decisions/storage.md` unless another source is given.
 
 use std::{
     ffi::{CStr, CString},
@@ -19,21 +18,20 @@ use rocksdb::{
 use super::{EngineOptions, Family, history};
 use crate::types::Revision;
 
-/// A memtable smaller than this makes files that are not worth their names.
+/// Smaller memtables would flush into inefficiently small files.
 const SMALLEST_MEMTABLE: usize = 256 << 10;
 
-/// What flushes and compactions write in a second, at most: RocksDB goes down to a twentieth of it while that is enough, and
-/// up by a twentieth at a time, every hundredth time that it hands out room. See `docs/decisions/storage.md`.
+/// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
+/// it by 5% per hundred refills. See `docs/decisions/storage.md`.
 const MOST_WRITTEN: i64 = 2_000_000_000;
-/// Room is handed out for so many microseconds at once, so what clients wait for stands behind little on the disk.
+/// The rate limiter's refill period. It is short, so that client writes queue behind little background I/O.
 const HANDED_OUT_US: i64 = 2_000;
 
-/// Memtables grow by blocks of this size, which malloc keeps for the next one. Blocks of a megabyte, which are the default,
-/// are mapped and unmapped instead, and the kernel clears their pages anew each time: a twentieth of applying.
+/// Memtable arena block size, small enough for malloc to reuse. The default 1 MB blocks are mapped and zeroed again
+/// each time, which costs 5% of apply time.
 const MEMTABLE_BLOCK: usize = 64 << 10;
 
-/// Files are written back each time they have grown by so much: a sync of the raft log that clients wait for stands behind one such
-/// piece on the disk, not behind a file.
+/// Files are written back after this many bytes, so that a Raft log sync waits for one chunk instead of a whole file.
 pub(super) const WRITTEN_BACK_BYTES: u64 = 256 << 10;
 
 /// Indexes and filters are split into partitions of this size. A whole filter grows with the keys of its table, and a block that
@@ -66,12 +64,12 @@ pub(super) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     // One thread writes; concurrent inserts would only cost.
     store.set_allow_concurrent_memtable_write(false);
     store.set_max_open_files(options.max_open_files);
-    // No faster than needed: it would hold up the raft log's syncs on the same disk.
+    // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
     store.set_auto_tuned_ratelimiter(MOST_WRITTEN, HANDED_OUT_US, 10);
-    // Readers that end leave the unlinking of large files to a thread of RocksDB.
+    // Unlink large files on a RocksDB thread, not in the reader that releases them.
     store.set_avoid_unnecessary_blocking_io(true);
-    // Without its log every flush is in the manifest; the default of 1 GB would slow the start.
+    // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
     store.set_max_manifest_file_size(16 << 20);
     store.set_log_level(LogLevel::Warn);
     store.set_max_log_file_size(1 << 20);
@@ -82,9 +80,9 @@ pub(super) fn store(options: &EngineOptions, cache: &Cache) -> Options {
 }
 
 pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
-    // The crate has no calls for these.
+    // The crate has no setters for these options.
     let named = match family {
-        // Of keys that are read together, as those of leases that end, each is looked for from where the one before it was found.
+        // In a multi-get, such as for expiring leases, each search starts at the previous key's position.
         Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
         // Few keys, overwritten all the time: a version goes in beside the last one without a search (`docs/decisions/storage.md`).
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
@@ -98,22 +96,23 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings.set_arena_block_size(MEMTABLE_BLOCK);
     settings.set_block_based_table_factory(&table(family, cache));
     if family == Family::Cur {
-        // Lists walk every overwrite that is not compacted: 960 against 560 µs per 500 keys.
+        // Lists step over every uncompacted overwrite: 960 instead of 560 µs per 500 keys.
         settings.set_level_zero_file_num_compaction_trigger(2);
-        // Compactions in small steps: the defaults wrote a level of 256 MB, in files of 64, anew for every second flush.
+        // Keep compactions small. The defaults rewrite a 256 MB level, in 64 MB files, every second flush.
         settings.set_max_bytes_for_level_base(64 << 20);
         settings.set_target_file_size_base(8 << 20);
         settings.set_target_file_size_multiplier(2);
-        // Two flushes later they are written again: to press them would cost more than it saves.
+        // Level 0 files are rewritten two flushes later, so compressing them costs more than it saves.
         settings.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
-        // And every delete: a file with 512 deletes in a row of 1,024 entries, or half of it deletes, is compacted soon.
+        // Lists step over tombstones too. Compact a file early if 512 of 1,024 consecutive entries, or half of all, are
+        // deletes.
         settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
         // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (`docs/decisions/storage.md`).
         settings.set_memtable_whole_key_filtering(true);
         settings.set_memtable_prefix_bloom_ratio(0.03);
     }
     if family == Family::Log {
-        // Files go whole when history is dropped; smaller ones follow the floor more closely.
+        // History is dropped in whole files, so smaller files follow the floor more closely.
         settings.set_target_file_size_base(16 << 20);
     }
     if matches!(family, Family::Log | Family::Idx | Family::Gone) {
@@ -123,8 +122,9 @@ pub(super) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings
 }
 
-/// A put of 1 KiB over an old value fills `log` (both values) twice as fast as `cur`. The first family that is full has all of them
-/// flushed, so those that ending leases fill are not small: 100,000 took five flushes. The sum is bounded by the store.
+/// Returns a family's memtable size; the store bounds the total. A 1 KiB overwrite fills `log` (both values) twice as
+/// fast as `cur`. One full memtable flushes all families, so those that lease expiry fills must not be small: with
+/// small ones, 100,000 leases take five flushes.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
         Family::Log => 3,
@@ -161,24 +161,24 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
         table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
         table.set_block_restart_interval(8);
     }
-    // Where single keys are asked for that may not be there: 10 bits a key let one in a hundred through.
+    // These families get point lookups of absent keys. Ten bits per key give 1% false positives.
     if matches!(family, Family::Cur | Family::Gone | Family::Requests) {
         table.set_bloom_filter(10.0, false);
     }
     table
 }
 
-/// Makes the filter of each compaction of `family`.
+/// Creates the filter for each compaction of `family`.
 ///
-/// RocksDB runs filters without regard to snapshots: what is below the floor vanishes from views too. That is why the
-/// floor is only ever a durable compacted revision, and why past reads check the compacted revision again.
+/// RocksDB's filters ignore snapshots, so history below the floor also vanishes from open views. The floor must
+/// therefore be a durable compacted revision, and past reads recheck the compacted revision.
 struct History {
     family: Family,
     name: CString,
     floor: Arc<AtomicI64>,
 }
 
-/// Knows the floor as it was when the compaction began.
+/// A filter with the floor as of the start of its compaction.
 struct Below {
     family: Family,
     name: CString,

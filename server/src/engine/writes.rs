@@ -1,7 +1,7 @@
-//! What a batch says of one family, in the order of the keys.
+//! A batch's writes to one family, in key order.
 //!
-//! Writes mostly come in that order: changes always do, and so does what ends with leases. For a tree that is the dearest case, since
-//! each is compared with all of the last node on every level. So these are only appended.
+//! Writes mostly arrive sorted, as changes and lease expiry always do. That is a B-tree's worst case, because each key
+//! is compared with the whole last node of every level, so sorted writes are appended to a vector instead.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-/// An encoded key, and its value or that it is gone.
+/// An encoded key and its value, or `None` for a delete.
 type Write = (Vec<u8>, Option<Bytes>);
 type Lent<'a> = (&'a Vec<u8>, &'a Option<Bytes>);
 
@@ -28,7 +28,7 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    /// Comes back with the write that this one replaces.
+    /// Inserts a write and returns the one it replaces.
     pub(super) fn insert(&mut self, key: Vec<u8>, value: Option<Bytes>) -> Option<Option<Bytes>> {
         let last = self.appended.last().map(|(last, _)| last).or_else(|| self.tree.keys().next_back());
         if last.is_none_or(|last| *last < key) {
@@ -45,7 +45,7 @@ impl Writes {
     }
 
     /// # Panics
-    /// It may if `from` is above `to`.
+    /// May panic if `from` is above `to`.
     pub(super) fn range<'a>(&'a self, from: &[u8], to: Bound<&[u8]>) -> Range<'a> {
         let below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() < key);
         let at_or_below = |key: &[u8]| self.appended.partition_point(|(other, _)| other.as_slice() <= key);
@@ -66,7 +66,7 @@ impl Writes {
         self.len() == 0
     }
 
-    /// All of them, ascending.
+    /// Returns all writes in ascending order.
     pub(super) fn into_all(self) -> impl Iterator<Item = Write> {
         self.tree.into_iter().chain(self.appended)
     }

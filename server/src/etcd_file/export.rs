@@ -1,6 +1,6 @@
-//! Moving out: a view becomes etcd's file.
+//! Exports a view as an etcd snapshot.
 //!
-//! The file names no version of etcd. That is how 3.5 wrote it, and each later etcd takes such a file for its own.
+//! The file has no storage version, as in etcd 3.5. All later versions accept such a file.
 
 use std::{
     io::{self, Write},
@@ -26,13 +26,13 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// Keys that are put in the order of their revisions at a time: 300,000 of Kubernetes'.
+/// Memory for sorting keys by revision, enough for 300,000 Kubernetes keys at a time.
 const SORTED_BYTES: usize = 32 << 20;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 type Table = fn(&Export) -> Records;
 
-/// All buckets but that of the keys. They are bounded by `--max-leases` and by what administrators make.
+/// All buckets except the keys. Their size is bounded by `--max-leases` and by administrative actions.
 const TABLES: [(&[u8], Table); 10] = [
     (schema::META, Export::meta),
     (schema::LEASE, Export::leases),
@@ -46,7 +46,7 @@ const TABLES: [(&[u8], Table); 10] = [
     (schema::QUOTAS, Export::quotas),
 ];
 
-/// A state that was measured, and can be written.
+/// A measured state, ready to be written.
 pub struct Export {
     view: View,
     point: Point,
@@ -54,8 +54,8 @@ pub struct Export {
 }
 
 impl Export {
-    /// Reads all of the view once, to learn how long the file will be. `point`: where the view stands. Its history must be
-    /// kept from being dropped for as long as this lives. `progress` is told the bytes of each version of a key.
+    /// Reads the whole view once to compute the file's length. `point` is the view's position, and `progress` receives
+    /// the size of each key version. The view's history must not be dropped while the export exists.
     #[must_use]
     pub fn measure(view: View, point: Point, progress: &mut dyn FnMut(usize)) -> Self {
         let export = Self { view, point, bytes: 0 };
@@ -72,16 +72,16 @@ impl Export {
         Self { bytes: Size::of_file(&sizes), ..export }
     }
 
-    /// Of the file, without the 32 of its digest.
+    /// Returns the file's length, without its 32-byte digest.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Writes the file, flushes, and writes its SHA-256.
+    /// Writes the file, flushes, and appends its SHA-256.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Fails if writing to `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut file = Writer::begin(Hashed { out, digest: Context::new(&SHA256) }, self.bytes)?;
         for (name, table) in TABLES {

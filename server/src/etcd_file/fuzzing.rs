@@ -1,4 +1,4 @@
-//! A file of etcd with any records in it, and any damage to its pages.
+//! Fuzzes import with arbitrary records and page corruption.
 
 use std::{collections::BTreeMap, io::Cursor};
 
@@ -13,8 +13,8 @@ const BUCKETS: [&[u8]; 9] = [KEY, META, LEASE, ALARM, MEMBERS, AUTH, USERS, ROLE
 
 type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
 
-/// Pieces of three bytes, and what they announce. A bucket, the length of a key and of a value, then both: a record. Or, in the place
-/// of a bucket, a larger number, and a place in the file that is overwritten with it. A file of one's own would be mostly zeros.
+/// Builds a file from three-byte instructions, because a raw file would be mostly zeros. A bucket index with a key and
+/// value length adds the record that follows. A larger first byte corrupts the file at the offset in the other two.
 pub(crate) fn file(mut input: &[u8]) {
     let (mut buckets, mut damages) = (BUCKETS.map(|_| BTreeMap::new()), Vec::new());
     while let Some((&[what, first, second], rest)) = input.split_first_chunk() {
@@ -34,7 +34,7 @@ pub(crate) fn file(mut input: &[u8]) {
     let length = file.len();
     damages.into_iter().for_each(|(at, byte)| file[at % length] = byte);
     let _ = EtcdFile::open(Cursor::new(&file), true).map(|mut file| file.members());
-    // What came in goes out, and comes in again where it stood.
+    // An imported state must survive export and reimport at the same position.
     if let Ok(engine) = import(&file, true) {
         let again = import(&export(&engine), false).expect("our own file is taken");
         assert_eq!(Point::of_view(&again.view()), Point::of_view(&engine.view()));

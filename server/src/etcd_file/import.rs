@@ -1,4 +1,4 @@
-//! Moving in: etcd's file is judged, and then fills an empty store.
+//! Validates an etcd database and imports it into an empty store.
 
 use std::{
     collections::BTreeSet,
@@ -32,20 +32,20 @@ use crate::{
     types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
 };
 
-/// The last etcd whose schema is known.
+/// The newest etcd version whose schema is known.
 const NEWEST: (u32, u32) = (3, 7);
 const DIGEST_BYTES: u64 = 32;
-/// What is in front of a digest is a multiple of this.
+/// The length before the digest is a multiple of this.
 const ALIGNMENT: u64 = 512;
 const BATCH_BYTES: usize = 2 << 20;
 
-/// Each behind those that it needs.
+/// The buckets to import, in dependency order.
 const BUCKETS: [&[u8]; 6] = [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS];
 
-/// A file whose digest and head are sound.
+/// An etcd database with a valid digest and header.
 pub struct EtcdFile<R> {
     bolt: Reader<R>,
-    /// Without its revision, which only the keys tell.
+    /// Lacks the revision, which is known only after reading the keys.
     point: Point,
     consistent_index: u64,
     auth: auth::Status,
@@ -53,13 +53,13 @@ pub struct EtcdFile<R> {
     digest: String,
 }
 
-/// What is in a sound file.
+/// A summary of a valid file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
     pub point: Point,
     /// SHA-256 of the database, in hexadecimal.
     pub digest: String,
-    /// Hash, size and version as `etcdutl snapshot status` has them.
+    /// The hash, size and version, as `etcdutl snapshot status` reports them.
     pub hash: u32,
     pub bytes: u64,
     pub version: String,
@@ -82,7 +82,7 @@ fn unreadable(bucket: &[u8], key: &[u8]) -> Unfit {
     Unfit::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
 }
 
-/// Of what is in front of the digest, or of all if there is none and need be none.
+/// Computes the SHA-256 and checks it against the trailing digest, which `bare` makes optional.
 fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> {
     let length = source.seek(SeekFrom::End(0))?;
     let has_one = length % ALIGNMENT == DIGEST_BYTES;
@@ -101,7 +101,7 @@ fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> 
 }
 
 impl<R: Read + Seek> EtcdFile<R> {
-    /// Reads all of it for its digest. `bare`: it may lack one; bbolt has no other checksums over what it holds.
+    /// Opens a file and verifies its digest. `bare` allows a file without one; bbolt has no other data checksums.
     ///
     /// # Errors
     /// See [`Unfit`].
@@ -123,7 +123,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         (point.index, consistent_index) = (LogIndex(number()?), decode_number(&value).unwrap_or(0))
                     }
                     schema::TERM => point.term = Term(number()?),
-                    // For clients a compaction holds from when it is begun.
+                    // Clients see a compaction from the moment it is scheduled.
                     schema::COMPACTED | schema::COMPACTING => {
                         let (revision, ..) = decode_place(&value).ok_or_else(|| unreadable(bucket, &key))?;
                         point.compacted = point.compacted.max(revision);
@@ -139,7 +139,7 @@ impl<R: Read + Seek> EtcdFile<R> {
         Ok(Self { bolt, point, consistent_index, auth, version, digest })
     }
 
-    /// The cluster that the file is of.
+    /// Returns the members of the file's cluster.
     ///
     /// # Errors
     /// See [`Unfit`].
@@ -170,7 +170,8 @@ impl<R: Read + Seek> EtcdFile<R> {
         self.consistent_index
     }
 
-    /// Judges every record. Holds some thirty bytes for each key that lives; `progress` is told how many bytes were read.
+    /// Validates every record, using about 30 bytes of memory per live key. `progress` receives the number of bytes
+    /// read.
     ///
     /// # Errors
     /// See [`Unfit`].
@@ -214,10 +215,10 @@ impl<R: Read + Seek> EtcdFile<R> {
         Ok(hash)
     }
 
-    /// Fills an empty store with a file that was checked. It has no members yet (`State::refound`), and is not flushed.
+    /// Loads a checked file into an empty store. The store is not flushed and has no members yet (`State::refound`).
     ///
     /// # Errors
-    /// If the file is not as it was; the store is of no use then.
+    /// Fails if the file has changed since it was opened. The store is then unusable.
     pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), Unfit> {
         let (mut batch, mut keys) = (Batch::new(engine.view()), Adoption::new(self.point.compacted));
         let (index, since) = (self.point.index, self.auth.revision);
@@ -231,7 +232,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 }
                 Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
                 Item::Quota(quota) => set_quota(&mut batch, quota)?,
-                // They speak of members that are no more.
+                // Alarms refer to members of the old cluster.
                 Item::Alarm(_) => {}
             }
             if batch.bytes() >= BATCH_BYTES {
@@ -246,7 +247,7 @@ impl<R: Read + Seek> EtcdFile<R> {
         if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(Unfit::Altered) }
     }
 
-    /// Returns the revision that they end at.
+    /// Visits all records, and returns the final revision.
     fn items(
         &mut self,
         progress: &mut dyn FnMut(u64),
@@ -258,7 +259,7 @@ impl<R: Read + Seek> EtcdFile<R> {
             self.bolt.walk(bucket, &mut |key, value| {
                 read += (key.len() + value.len()) as u64;
                 progress(read);
-                // What `etcdutl snapshot restore --bump-revision` leaves to hold the revision up.
+                // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
                 if bucket == schema::KEY && value.is_empty() && decode_place(&key).is_some_and(|at| at.0 <= compacted) {
                     return Ok(());
                 }
@@ -305,7 +306,7 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
         schema::USERS => Some(Item::User(name()?, authpb::User::decode(value).ok()?)),
         schema::ROLES => {
             let mut permissions = authpb::Role::decode(value).ok()?.key_permission;
-            // etcd stores any number, and permits nothing by one that it does not name.
+            // etcd stores unknown permission types, but they grant nothing.
             permissions.retain(|permission| Type::try_from(permission.perm_type).is_ok());
             Some(Item::Role(name()?, permissions))
         }

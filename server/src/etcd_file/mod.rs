@@ -1,18 +1,18 @@
-//! etcd's own file: what `etcdctl snapshot save` stores and `member/snap/db` is. Read to move in, written to move out.
+//! Imports and exports etcd's database format, used by `etcdctl snapshot save` and `member/snap/db`.
 //!
-//! It promises that keys, revisions, versions, history, leases, users and roles cross unchanged in both directions, so
-//! that HashKV says the same before and after.
+//! Keys, revisions, versions, history, leases, users and roles are preserved in both directions, so HashKV does not
+//! change. On export, lease TTLs are rounded up to seconds, and responses stored for idempotent retries are lost.
+//! Prefix quotas go into a bucket that etcd ignores.
 //!
-//! *Invariants*
-//! - *The real etcd is the judge* (process test `calm::migration`: in, a random script, out, `etcdutl`, the script again).
-//! - *No file panics or loops here*: every length is held against its page, and no more pages are visited than there are
-//!   (`tests::damage_never_panics`).
-//! - *Writing takes bounded memory and no disk*, and never goes back: it can be streamed (`bolt::Writer`).
+//! # Invariants
 //!
-//! *What etcd has no place for*: a lease's time is rounded up to seconds, and answers that are remembered for retries stay
-//! behind. Quotas of prefixes travel in a bucket that etcd leaves alone.
+//! - *Compatibility is tested against real etcd* (process test `calm::migration`: import, a random script, export,
+//!   `etcdutl`, the script again).
+//! - *No file causes a panic or endless loop*: every length is checked against its page, and a walk visits no more
+//!   pages than exist (`tests::damage_never_panics`).
+//! - *Export uses bounded memory and no disk*, and never seeks, so it can be streamed (`bolt::Writer`).
 //!
-//! *Not here*: data folders (`restore`), the stream and its pace (`api`, `node`).
+//! `restore` handles data directories; `api` and `node` handle streaming and throttling.
 //!
 //! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/backups.md`.
 
@@ -42,7 +42,7 @@ pub use membership::Membership;
 pub use replay::replay;
 pub use wal::Wal;
 
-/// Why a file is not taken.
+/// The reason why a file is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Unfit {
     #[error("it cannot be read: {0}")]
@@ -62,7 +62,7 @@ pub enum Unfit {
     Damaged(String),
 }
 
-/// Takes the digest of what is written through it.
+/// A writer that hashes the bytes passing through it.
 struct Hashed<W> {
     out: W,
     digest: Context,

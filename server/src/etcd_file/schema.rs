@@ -1,4 +1,4 @@
-//! What etcd keeps in which bucket, under which key. Numbers are big-endian.
+//! etcd's buckets and keys. Integers are big-endian.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,24 +22,24 @@ pub(super) const AUTH: &[u8] = b"auth";
 /// Name to `authpb.User`, and to `authpb.Role`.
 pub(super) const USERS: &[u8] = b"authUsers";
 pub(super) const ROLES: &[u8] = b"authRoles";
-/// Ours: a number to `conclave.raft.v1.QuotaSet`.
+/// Conclave's own bucket: a sequence number to `conclave.raft.v1.QuotaSet`.
 pub(super) const QUOTAS: &[u8] = b"conclaveQuotas";
 
-// Of `META`.
+// Keys in `META`.
 pub(super) const INDEX: &[u8] = b"consistent_index";
 pub(super) const TERM: &[u8] = b"term";
 pub(super) const COMPACTED: &[u8] = b"finishedCompactRev";
 pub(super) const COMPACTING: &[u8] = b"scheduledCompactRev";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-// Of `AUTH`.
+// Keys in `AUTH`.
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 
-/// No cluster comes near it, and sums of such numbers do not overflow.
+/// Upper bound for stored numbers. No real cluster approaches it, and it prevents overflow in sums.
 pub(super) const LARGEST: i64 = 1 << 61;
 
-/// Times in seconds.
+/// A lease record. The TTL is in seconds.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Lease {
     #[prost(int64, tag = "1")]

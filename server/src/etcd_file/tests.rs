@@ -1,4 +1,4 @@
-//! Against ourselves. The real etcd reads and writes in the process test `calm::migration`.
+//! Round-trip tests. The process test `calm::migration` tests against real etcd.
 
 use std::io::Cursor;
 
@@ -20,7 +20,7 @@ use crate::{
     types::{LeaseId, LogIndex, Revision, Term},
 };
 
-/// With leaves that waste the most, and so many that branches are written early.
+/// Uses leaves with the most waste, and enough of them that branches are written early.
 #[test]
 fn trees_fit_what_was_announced() {
     for (count, key, value) in
@@ -76,7 +76,7 @@ fn what_goes_out_comes_in() {
     assert_eq!(before, after);
 }
 
-/// With its digest every damage is seen. Without, one in a value cannot be.
+/// The digest detects all corruption. Without it, a corrupt value goes unnoticed.
 #[test]
 fn damage_never_panics() {
     let (_, mut file) = lived();

@@ -1,4 +1,4 @@
-//! Requests in JSON: where they end, and what they become.
+//! Fuzzes the splitting and conversion of JSON requests.
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use super::{Routes, json, requests::Scan};
 use crate::api::Status;
 
-/// What gRPC puts in front of a message.
+/// The length of gRPC's message prefix.
 const PREFIX: usize = 5;
 
 /// The first byte chooses the route, the rest is a body.
@@ -19,11 +19,11 @@ pub(crate) fn gateway(input: &[u8]) {
     assert_eq!(values, self::values(body, 1), "byte by byte");
     for value in values {
         let Ok(framed) = json::read(&value, &route.asked) else { continue };
-        // What it stands for says the same in JSON, unless it is nested too deep for any message.
+        // The message must round-trip through JSON, unless it is nested too deeply to decode.
         let Ok(written) = json::write(framed.slice(PREFIX..), &route.asked, false) else { continue };
         assert_eq!(json::read(&written, &route.asked).map_err(|Status { text, .. }| text), Ok(framed));
     }
-    // Answers come as messages.
+    // Also treat the body as an encoded response.
     let _ = json::write(body.to_vec().into(), &route.answered, true);
 }
 

@@ -1,7 +1,7 @@
-//! Messages into JSON and back, as protobuf maps them: whole numbers of 64 bits as strings, bytes in base64, enums by name.
+//! Converts messages to and from protobuf's JSON mapping: 64-bit integers as strings, bytes as base64, enums by name.
 //!
-//! Names of fields are written as the `.proto` files have them, and read in both forms; what is unset is left out, what is
-//! unknown passed over. That is how etcd sets its gateway up.
+//! As in etcd's gateway, output uses the `.proto` field names and omits unset fields. Input accepts both name forms and
+//! ignores unknown fields.
 
 use bytes::Bytes;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
@@ -22,7 +22,7 @@ const MAX_VALUES: usize = 200_000;
 pub(super) const RESULT_BEGIN: &str = "{\"result\":";
 pub(super) const RESULT_END: &str = "}\n";
 
-/// The framed message that a value stands for.
+/// Converts a JSON value to a framed message.
 pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status> {
     let max_values = MAX_VALUES.max(value.len() / 8);
     if value.iter().filter(|byte| matches!(byte, b',' | b'{')).count() > max_values {
@@ -38,11 +38,11 @@ pub(super) fn read(value: &[u8], of: &MessageDescriptor) -> Result<Bytes, Status
     Ok(framed(&message))
 }
 
-/// A message in JSON; in a stream it is one line, as its result.
+/// Converts a message to JSON. In a stream, it is wrapped in `result` and ends with a newline.
 pub(super) fn write(message: Bytes, of: &MessageDescriptor, streamed: bool) -> Result<Bytes, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::with(Code::Internal, format!("conclave: {error}"));
     let (before, after) = if streamed { (RESULT_BEGIN, RESULT_END) } else { ("", "") };
-    // Bytes grow by a third; names and numbers come on top.
+    // Base64 adds a third; names and numbers add more.
     let mut json = Vec::with_capacity(message.len() + message.len() / 2 + 128);
     json.extend_from_slice(before.as_bytes());
     let message = DynamicMessage::decode(of.clone(), message).map_err(|error| failed(&error))?;
@@ -52,7 +52,7 @@ pub(super) fn write(message: Bytes, of: &MessageDescriptor, streamed: bool) -> R
     Ok(json.into())
 }
 
-/// How a call ended that did not succeed.
+/// Formats an error status as JSON.
 pub(super) fn refusal(status: &Status, streamed: bool) -> String {
     let refusal = json!({ "code": status.code as u8, "message": status.text });
     if streamed { format!("{}\n", json!({ "error": refusal })) } else { refusal.to_string() }

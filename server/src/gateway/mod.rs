@@ -1,24 +1,26 @@
-//! etcd's JSON gateway: the methods of etcd's services by `POST /v3/…`, for whoever does not speak gRPC.
+//! etcd's JSON gateway: serves etcd's methods at `POST /v3/…` for clients without gRPC.
 //!
-//! A body of JSON becomes the messages that a gRPC client would have sent, and goes to [`Api::call`] as a call like any
-//! other; what comes back becomes JSON. So it meets the same checks, the same one door and the same counts, and this room
-//! knows no more of a method than where it is ([`routes`]).
+//! A JSON body is converted to gRPC messages and passed to [`Api::call`], and the response is converted back.
+//! Validation, authorization and metrics are therefore the same, and this module knows only each method's path
+//! ([`routes`]).
 //!
-//! *Invariants*
-//! - The mapping is protobuf's own, made by `prost-reflect` from the descriptors of the wire types ([`json`]).
-//! - Nobody is known here by a certificate (CVE-2018-16886): it does not go with the call, and who shows one that would be
-//!   a user's is turned away while authentication is on, as by etcd (`gateway::a_certificate_is_nobody`, a process test).
-//! - Of the headers, `Authorization`, `Grpc-Timeout` and what begins with `Grpc-Metadata-` go with the call. No cookie does,
-//!   so a page from elsewhere speaks for nobody.
-//! - A message in JSON is at most twice as large as the largest one: bytes grow by a third in base64. A long request is converted
-//!   on a reader thread. A response of any size is converted in small pieces, as the client reads it ([`transcode`]).
+//! # Invariants
 //!
-//! *Life of a request*: the connection asks `http::Access` who may come here at all. The first message of the body is read and
-//! turned, those of a stream one after the other while it goes on ([`requests`]). A unary answer is one object, a stream a line
-//! for each message ([`replies`]), with the status of the first. Web pages have the same over WebSockets ([`websocket`]).
+//! - The mapping is protobuf's, derived by `prost-reflect` from the wire types' descriptors ([`json`]).
+//! - A client certificate never identifies a user here (CVE-2018-16886). It is not forwarded and, as in etcd, one that
+//!   names a user is rejected while authentication is enabled (process test `gateway::a_certificate_is_nobody`).
+//! - Only the headers `Authorization`, `Grpc-Timeout` and `Grpc-Metadata-*` are forwarded. Cookies are not, so a
+//!   cross-site request carries no credentials.
+//! - A JSON message may be at most twice the maximum message size, since base64 adds a third. Large requests are
+//!   converted on a reader thread. Responses are converted in small chunks as the client reads ([`transcode`]).
 //!
-//! References: grpc-gateway 2.29 `runtime/{mux,context,handler,errors}.go` and etcd 3.7.1 `server/embed/serve.go` for what
-//! clients see; protobuf's "ProtoJSON format".
+//! # Request path
+//! The connection first checks `http::Access`. The first message is then converted, and a stream's later ones as they
+//! arrive ([`requests`]). A unary response is one object. A stream has one line per message, and the first determines
+//! the HTTP status ([`replies`]). Browsers can also use WebSockets ([`websocket`]).
+//!
+//! References: grpc-gateway 2.29 `runtime/{mux,context,handler,errors}.go` and etcd 3.7.1 `server/embed/serve.go` for
+//! client-visible behaviour; protobuf's "ProtoJSON format".
 
 mod json;
 mod replies;
@@ -54,7 +56,7 @@ pub use self::{routes::Routes, websocket::Upgrade};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// What etcd's gateway says of the call behind an answer.
+/// The header in which etcd's gateway reports the underlying gRPC content type.
 const BEHIND: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
@@ -66,13 +68,13 @@ pub struct Gateway {
     readers: Arc<Readers>,
 }
 
-/// Whether a request is for a gateway. The second form is that of etcd 3.3's clients.
+/// Returns whether `path` belongs to the gateway. etcd 3.3 clients use `/v3beta/`.
 #[must_use]
 pub fn is_path(path: &str) -> bool {
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
 
-/// The answer to any request while this member cannot serve.
+/// Builds the response for a member that cannot serve.
 #[must_use]
 pub fn unavailable(why: &str) -> Response<Body> {
     refuse(&Status::with(Code::Unavailable, format!("conclave: {why}")), false)
@@ -89,7 +91,7 @@ impl Gateway {
         self.api.memory()
     }
 
-    /// Answers a request under a path of the gateway, whatever it holds.
+    /// Handles any request to a gateway path, valid or not.
     pub async fn call<B>(&self, parts: &Parts, body: B) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
@@ -131,8 +133,8 @@ impl Gateway {
         );
         let first = asked.next().await?;
         let api = Rc::clone(&self.api);
-        // Where one message is all that is asked, the rest is kept until there is an answer: a body that is dropped half read
-        // ends its connection.
+        // For a single-message request, keep the rest of the body until the response is ready. Dropping a partly read
+        // body closes its connection.
         let (response, _rest) = if route.method.shape() == Shape::BidiStream {
             (api.call(request(route, parts, Stream::new(first, asked)), connection).await, None)
         } else {
@@ -140,7 +142,7 @@ impl Gateway {
             (api.call(request(route, parts, message), connection).await, Some(asked))
         };
         if response.status() == StatusCode::BAD_REQUEST {
-            // Of what is wrong with a gRPC request nothing else can come from here.
+            // An invalid timeout is the only gRPC request error that the gateway can cause.
             let given = parts.headers.get(TIMEOUT).map_or(&b""[..], HeaderValue::as_bytes);
             let text = format!("invalid grpc-timeout: {}", String::from_utf8_lossy(given));
             return Err(Status::with(Code::InvalidArgument, text));
@@ -156,24 +158,24 @@ impl Gateway {
         }
     }
 
-    /// In bytes: in JSON a message is longer.
+    /// Returns the maximum request size in bytes, allowing for JSON's overhead.
     fn longest_request(&self) -> usize {
         self.api.max_message_bytes().saturating_mul(2)
     }
 }
 
-/// Does work on so many bytes: here if they are few, else where it delays nobody.
+/// Runs `work` inline if `bytes` is small, and on the reader pool otherwise.
 async fn aside<T: Send + 'static>(
     readers: &Readers,
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
-    /// Turned into JSON, or back, in less than a millisecond.
+    /// Converting this many bytes takes less than a millisecond.
     const FEW: usize = 64 * 1024;
     if bytes <= FEW { Ok(work()) } else { Ok(readers.run(work).await?) }
 }
 
-/// The call that a gRPC client would have made.
+/// Builds the equivalent gRPC request.
 fn request<B>(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: B) -> Request<B> {
     let mut request = Request::new(messages);
     request.extensions_mut().clone_from(extensions);
@@ -182,7 +184,7 @@ fn request<B>(route: &Route, Parts { headers, extensions, .. }: &Parts, messages
     *request.uri_mut() = route.uri.clone();
     let metadata = request.headers_mut();
     for (name, value) in headers {
-        // What is gRPC's own a client cannot set as metadata.
+        // Clients cannot set gRPC's reserved headers as metadata.
         let name = name.as_str().strip_prefix("grpc-metadata-").filter(|name| !name.starts_with("grpc-"));
         if let Some(name) = name.and_then(|name| HeaderName::from_bytes(name.as_bytes()).ok()) {
             metadata.append(name, value.clone());
@@ -222,7 +224,7 @@ fn refuse(status: &Status, streamed: bool) -> Response<Body> {
     response
 }
 
-/// In etcd's words.
+/// Rejects a client certificate that names a user, with etcd's message.
 fn turn_away() -> Response<Body> {
     let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
     let mut response = reply(StatusCode::BAD_REQUEST, Body::whole(text));
@@ -230,7 +232,7 @@ fn turn_away() -> Response<Body> {
     response
 }
 
-/// As grpc-gateway has them (`HTTPStatusFromCode`).
+/// Maps codes as grpc-gateway's `HTTPStatusFromCode` does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

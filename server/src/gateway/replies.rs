@@ -1,4 +1,4 @@
-//! What comes back from a call: its messages in JSON, one after the other, then how it ended.
+//! Converts a call's response messages and final status to JSON.
 
 use std::{
     convert::Infallible,
@@ -99,7 +99,7 @@ type Next = Pin<Box<dyn Future<Output = (Replies, Result<Option<Bytes>, Status>)
 /// The body of a stream or of a large response. The call continues only while this is read.
 pub(super) struct Lines {
     first: Option<Bytes>,
-    /// Nothing after the last line.
+    /// `None` after the last line.
     next: Option<Next>,
 }
 

@@ -1,4 +1,4 @@
-//! A body of JSON as it comes: each value is a message as soon as all of it is there.
+//! Reads a JSON body incrementally, converting each complete value to a message.
 
 use std::{
     convert::Infallible,
@@ -24,13 +24,13 @@ use crate::{
 pub(super) struct Requests<B> {
     body: B,
     ended: bool,
-    /// What has come and was not taken.
+    /// Received bytes that are not yet consumed.
     read: BytesMut,
     scan: Scan,
     held: RequestCharge,
     memory: Budget,
     backlog: Backlog,
-    /// The longest value that is read, in bytes.
+    /// Maximum size of a value in bytes.
     most: usize,
     of: MessageDescriptor,
     readers: Arc<Readers>,
@@ -60,7 +60,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         }
     }
 
-    /// The next message, framed; nothing once the body has ended.
+    /// Returns the next framed message, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let value = self.value().await?;
         let _charge = std::mem::replace(&mut self.held, RequestCharge::new(&self.memory, &self.backlog)).complete();
@@ -94,7 +94,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         while !self.ended {
             match std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
                 None => self.ended = true,
-                // The client went away, and does not hear this.
+                // The client disconnected, so this status is never delivered.
                 Some(Err(_)) => return Err(Status::new(Code::Canceled, "context canceled")),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
@@ -106,7 +106,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         Ok(None)
     }
 
-    /// As much again is read and forgotten: who still writes does not hear an answer.
+    /// Discards about `most` further bytes before returning the error, because a client that is still writing would
+    /// miss the response.
     async fn too_long(&mut self) -> Status {
         let mut forgotten = 0;
         while forgotten <= self.most
@@ -120,7 +121,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
     }
 }
 
-/// How far a value was looked through.
+/// The state of the scan for a value's end.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     seen: usize,
@@ -131,7 +132,8 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Where the first value ends; nothing while more of it may come. Of what is no JSON some part, which the reader refuses.
+    /// Returns the end of the first value, or `None` if it is incomplete. Invalid JSON is split arbitrarily, and the
+    /// parser rejects it.
     pub(super) fn end(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(&byte) = bytes.get(self.seen) {
             self.seen += 1;
@@ -157,7 +159,7 @@ impl Scan {
                 self.depth = self.depth.saturating_sub(1);
                 return self.depth == 0;
             }
-            // A number or a name.
+            // A number or a literal such as `null`.
             _ => return self.begun && self.depth == 0 && byte.is_ascii_whitespace(),
         }
         false
@@ -166,7 +168,7 @@ impl Scan {
 
 type Next<B> = Pin<Box<dyn Future<Output = (Requests<B>, Result<Option<Bytes>, Status>)>>>;
 
-/// The body of a call with many requests. One that cannot be read ends them.
+/// The request body of a streaming call. It ends at the first invalid request.
 pub(super) struct Stream<B> {
     first: Option<Bytes>,
     next: Option<Next<B>>,

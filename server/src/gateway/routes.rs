@@ -1,4 +1,4 @@
-//! Where each method is, and what it takes and gives.
+//! Maps HTTP paths to methods and their message types.
 
 use conclave_proto::DESCRIPTORS;
 use http::Uri;
@@ -6,8 +6,8 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 use crate::api::Method;
 
-/// Below `/v3/`: what the `google.api.http` annotations of etcd's services say (`golden/routes`). Some leases' methods have a
-/// second path, from before the first one.
+/// Paths under `/v3/`, from the `google.api.http` annotations of etcd's services (`golden/routes`). Some lease methods
+/// also have a legacy path.
 const PATHS: &[(&str, Method)] = &[
     ("kv/range", Method::Range),
     ("kv/put", Method::Put),
@@ -74,16 +74,16 @@ pub struct Routes(Vec<Route>);
 pub(super) struct Route {
     pub(super) path: &'static str,
     pub(super) method: Method,
-    /// Where gRPC has it.
+    /// The method's gRPC path.
     pub(super) uri: Uri,
-    /// The messages that go in and come out.
+    /// The request type. `answered` is the response type.
     pub(super) asked: MessageDescriptor,
     pub(super) answered: MessageDescriptor,
 }
 
 impl Routes {
     /// # Panics
-    /// Never: the tests load them too.
+    /// Panics only if the built-in descriptors lack a route's method, which the tests rule out.
     #[must_use]
     pub fn load() -> Self {
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("what the compiler of the wire types wrote");

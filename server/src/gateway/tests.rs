@@ -24,7 +24,7 @@ fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {
     (route.asked.clone(), route.answered.clone())
 }
 
-/// The messages of a body of which no value may be longer than so many bytes, and what was wrong with the next one.
+/// Reads a body with values of at most `most` bytes. Returns the messages and any error that followed them.
 fn messages(path: &str, body: &[u8], most: usize) -> (Vec<Bytes>, Result<(), Status>) {
     static READERS: LazyLock<Arc<Readers>> = LazyLock::new(|| Arc::new(Readers::start(1).unwrap()));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -122,7 +122,7 @@ fn answers_in_json() {
         "more": true,
     });
     assert_eq!(written("/v3/kv/range", &range), expected);
-    // Set, though empty: which operation it was must be told.
+    // An empty response is still written, because it identifies the operation.
     let put = pb::ResponseOp { response: Some(Response::ResponsePut(pb::PutResponse::default())) };
     let txn = pb::TxnResponse { header: None, succeeded: false, responses: vec![put] };
     assert_eq!(written("/v3/kv/txn", &txn), json!({"responses": [{"response_put": {}}]}));
@@ -133,7 +133,7 @@ fn answers_in_json() {
     assert_eq!(line, "{\"result\":{}}\n");
 }
 
-/// Whatever a client sends is read or refused.
+/// Any body is either parsed or rejected.
 #[test]
 fn bodies_changed_at_random() {
     let bodies = [

@@ -1,9 +1,9 @@
-//! The gateway over WebSockets, for web pages: over HTTP/1 they cannot speak while they listen.
+//! Serves the gateway over WebSockets, because browsers cannot stream in both directions over HTTP/1.
 //!
-//! Each message is a piece of the body of a `POST` to the same path, and each line of its answer is a message. The header that pages can
-//! set, `Sec-WebSocket-Protocol: Bearer, TOKEN`, says who speaks.
+//! Incoming messages form the body of a `POST` to the same path, and each response line is sent as a message. The token
+//! is passed in `Sec-WebSocket-Protocol: Bearer, TOKEN`, a header that web pages can set.
 //!
-//! References: RFC 6455; `tmc/grpc-websocket-proxy`, which etcd puts before its gateway.
+//! References: RFC 6455; `tmc/grpc-websocket-proxy`, which etcd uses for its gateway.
 
 use std::{
     convert::Infallible,
@@ -35,10 +35,10 @@ use tokio_tungstenite::{
 use super::Gateway;
 use crate::api::Body;
 
-/// Between a WebSocket and its connection, in each direction.
+/// Buffer size between a WebSocket and its connection, in each direction.
 const BUFFER: usize = 16 * 1024;
 
-/// Where the rest of a connection goes when its client was told that it speaks another protocol now.
+/// Holds the stream to which a connection is forwarded after a protocol upgrade.
 #[derive(Clone, Default)]
 pub struct Upgrade(Arc<Mutex<Option<DuplexStream>>>);
 
@@ -49,7 +49,7 @@ impl Upgrade {
         here
     }
 
-    /// Nothing: it speaks HTTP as before.
+    /// Takes the stream. Returns `None` if the connection was not upgraded.
     #[must_use]
     pub fn take(&self) -> Option<DuplexStream> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -65,7 +65,7 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
 }
 
-/// Answers the request, and begins what comes after the answer.
+/// Responds to the upgrade request and spawns the WebSocket task.
 pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
     let asked = Request::from_parts(parts.clone(), ());
     let (Ok(mut response), Some(upgrade)) =
@@ -86,7 +86,7 @@ pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
     response
 }
 
-/// As etcd does.
+/// Rejects an invalid upgrade as etcd does.
 fn refuse(method: &Method) -> Response<Body> {
     let status = if method == Method::GET { StatusCode::BAD_REQUEST } else { StatusCode::METHOD_NOT_ALLOWED };
     let mut response = Response::new(Body::whole(format!("{}\n", status.canonical_reason().unwrap_or_default())));
@@ -97,7 +97,7 @@ fn refuse(method: &Method) -> Response<Body> {
     response
 }
 
-/// Ends when the call does, or when the client has had enough.
+/// Serves the WebSocket until the call ends or the client disconnects.
 async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
     let most = Some(gateway.longest_request());
     let config = WebSocketConfig::default().read_buffer_size(BUFFER).write_buffer_size(0);
@@ -116,11 +116,11 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
             },
             message = socket.next(), if waits.is_none() => match message {
                 Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => waits = Some(message.into_data()),
-                // Its client heard of it from the library.
+                // The library responds to control frames.
                 Some(Ok(_)) => {}
                 Some(Err(_)) | None => return,
             },
-            // Nobody listens any more once the call has what it needs.
+            // The receiver is dropped once the call needs no more input.
             room = asking.reserve(), if waits.is_some() => if let (Ok(room), Some(piece)) = (room, waits.take()) {
                 room.send(piece);
             },
@@ -149,7 +149,7 @@ async fn call(gateway: &Gateway, head: &Parts, pieces: Pieces, answering: mpsc::
     }
 }
 
-/// What a client says, as the body of its request: a line for each message.
+/// The client's messages as a request body, one per line.
 struct Pieces {
     from: mpsc::Receiver<Bytes>,
     ends_line: bool,

@@ -1,7 +1,7 @@
-//! Which web pages may ask, and under which names this member is asked: what browsers' rules leave to the server.
+//! Enforces the allowed CORS origins and host names.
 //!
-//! A page from elsewhere can point a name of its own at this address ("DNS rebinding", CVE-2018-5702); whoever lists the
-//! names that clients use refuses it. Both lists are etcd's, and by default neither restricts anything.
+//! The host list prevents DNS rebinding (CVE-2018-5702), in which another site points its own name at this address.
+//! Both lists are etcd's, and allow everything by default.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Gives an answer to who may ask for it; nobody else has it made.
+    /// Runs `answer` only if the request is allowed, and adds the CORS headers.
     pub async fn give<T: From<Bytes>>(&self, parts: &Parts, answer: impl Future<Output = Response<T>>) -> Response<T> {
         let mut answer = match self.answer(parts) {
             Some(refused) if refused.status() == StatusCode::MISDIRECTED_REQUEST => return refused.map(T::from),
@@ -30,25 +30,25 @@ impl Access {
         answer
     }
 
-    /// The answer to a request that goes no further.
+    /// Returns the response for a rejected or preflight request.
     fn answer(&self, Parts { method, uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
         let host = headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
         let host = host.or_else(|| uri.authority().map(ToString::to_string)).unwrap_or_default();
         let host = without_port(&host);
-        // With TLS the certificate says which names are this member's.
+        // With TLS, the certificate already restricts the host names.
         let plain_text = extensions.get::<tls::Shown>().is_none();
         if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
             return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
         }
-        // Of an answer a browser tells a page only what it may know. What a request does, and all of a WebSocket, it leaves to the
-        // server (CVE-2018-1098).
+        // Browsers only restrict reading the response. The server must block cross-origin side effects and WebSockets
+        // (CVE-2018-1098).
         let acts = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
         let origin = headers.get(header::ORIGIN).filter(|_| acts);
         if origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists(origin)) {
             return Some(plain(StatusCode::FORBIDDEN, "This page is not on the list of --cors.\n"));
         }
-        // What a browser asks before it lets a page ask.
+        // A CORS preflight request.
         (method == Method::OPTIONS).then(|| reply(StatusCode::OK, "text/plain; charset=utf-8", ""))
     }
 
@@ -56,7 +56,7 @@ impl Access {
         origin.to_str().is_ok_and(|origin| self.origins.contains(origin))
     }
 
-    /// Tells browsers whether the page may read the answer.
+    /// Adds the CORS headers if the origin is allowed.
     fn mark(&self, origin: Option<&HeaderValue>, answer: &mut HeaderMap) {
         let origin = match origin {
             _ if self.origins.is_empty() => HeaderValue::from_static("*"),
@@ -71,7 +71,7 @@ impl Access {
     }
 }
 
-/// As Go's `SplitHostPort`, or all of it where there is no port.
+/// Strips the port, if there is one, as Go's `SplitHostPort` does.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if name.starts_with('[') && name.ends_with(']') => &name[1..name.len() - 1],

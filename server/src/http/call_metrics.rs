@@ -97,7 +97,7 @@ fn handling(text: &mut Text, shared: &Shared) {
             total.0.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
             total.1 += sum_us;
         }
-        // go-grpc-prometheus shows a method from its first call on.
+        // go-grpc-prometheus exports a method only after its first call.
         if total.0.iter().all(|count| *count == 0) {
             continue;
         }

@@ -14,7 +14,7 @@ use crate::{
     error::Error,
 };
 
-/// One thing that is checked under `/livez` or `/readyz`.
+/// One check under `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Probe {
     pub(super) kind: &'static str,
@@ -38,7 +38,7 @@ pub(super) const PROBES: [Probe; 5] = [
     Probe { kind: "readyz", name: "non_learner", check: Check::NonLearner },
 ];
 
-/// How often a probe succeeded and failed, and how it went the last time.
+/// A probe's success and failure counts, and its last result.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) success: AtomicU64,
@@ -53,7 +53,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// `livez`, `readyz`, or one of their checks behind a slash.
+    /// Parses `livez` or `readyz`, optionally followed by a slash and a check's name.
     pub(super) fn parse(path: &str) -> Option<Self> {
         let (kind, name) = path.split_once('/').map_or((path, None), |(kind, name)| (kind, Some(name)));
         let probe = PROBES.iter().find(|probe| probe.kind == kind && name.is_none_or(|name| name == probe.name))?;
@@ -94,7 +94,7 @@ impl Http {
         }
         if failed {
             tracing::error!(path = selection.kind, reason = report, "Health check error");
-            // As Go's http.Error, which ends what it writes with one line feed more.
+            // Go's `http.Error` appends a newline.
             return plain(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
         }
         let verbose = values(query, "verbose").next().is_some();
@@ -108,9 +108,9 @@ impl Http {
             }
             Check::DataCorruption => Ok(()),
             Check::SerializableRead => self.read(true).await.map_err(|error| error.to_string()),
-            // Without a leader the read would wait for one, longer than a probe waits.
+            // Without a leader, the read would outlast the probe's timeout.
             Check::LinearizableRead if self.handle.status().leader.is_none() => Err(Error::NoLeader.to_string()),
-            // Whoever sends clients by this check is to send no more.
+            // Load balancers that use this check must stop sending clients here.
             Check::LinearizableRead if self.handle.is_draining() => Err(Error::Stopped.to_string()),
             Check::LinearizableRead => self.read(false).await.map_err(|error| error.to_string()),
             Check::NonLearner if self.handle.status().learner => Err("not supported for learner".to_owned()),
@@ -118,7 +118,7 @@ impl Http {
         }
     }
 
-    /// Why an alarm makes this member unhealthy, unless the query does not want to know of it.
+    /// Returns the failure reason for the first alarm that `query` does not exclude.
     fn alarm(&self, query: &str) -> Option<String> {
         let excluded: BTreeSet<&str> = values(query, "exclude").collect();
         let counts = |alarm: &Alarm| !alarm.kind.name().is_some_and(|name| excluded.contains(name));

@@ -1,4 +1,4 @@
-//! `/metrics`: the numbers of etcd that are true of this member.
+//! `/metrics`: the etcd metrics that apply to Conclave, and its own.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -12,7 +12,7 @@ use crate::{
     version::{self, Version},
 };
 
-/// Of a member that waits for the others to give back what it has lost; one that serves does not.
+/// Name and help of the gauge that is 1 during recovery from peers, and 0 while serving.
 pub(super) const RECOVERING: (&str, &str) =
     ("conclave_server_recovering", "1 while this member recovers lost data from its peers, otherwise 0.");
 
@@ -147,8 +147,8 @@ fn consensus(text: &mut Text, handle: &Handle) {
     let help = "The latency distributions of fsync called by WAL.";
     text.family("etcd_disk_wal_fsync_duration_seconds", Kind::Histogram, help);
     text.histogram(&[], &bounds, &counts, seconds(sum_us));
-    // A commit of etcd's backend makes what was applied readable and durable. The first is what its alerts are about, and is this
-    // here; the second is rarer and larger, so it has a name of its own.
+    // An etcd backend commit makes applied entries both readable and durable. Alerts concern the former, which this
+    // metric reports. Flushes are rarer and larger, so they have their own metric.
     let (counts, sum_us) = stats.applies.read();
     let help = "Time to write a batch of committed entries to the store.";
     text.family("etcd_disk_backend_commit_duration_seconds", Kind::Histogram, help);
@@ -159,7 +159,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
     text.histogram(&[], &bounds, &counts, seconds(sum_us));
 }
 
-/// What goes on between this member and the others, as far as it is one of several.
+/// Writes the peer traffic metrics.
 fn peers(text: &mut Text, handle: &Handle) {
     let local = format!("{:x}", handle.status().member.0);
     let all: Vec<_> =
@@ -307,7 +307,7 @@ fn health(text: &mut Text, checks: &Checks) {
     }
 }
 
-/// Of those that this member shows: an authority that ends is the business of whoever has its certificates.
+/// Writes the expiry of the certificates that this member presents. CA expiry is left to the CA's owner.
 fn certificates(text: &mut Text, certificates: &Certificates) {
     let shown: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_authority).collect();
     if shown.is_empty() {

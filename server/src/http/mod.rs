@@ -1,14 +1,16 @@
-//! etcd's HTTP endpoints: `/version`, `/health`, `/livez`, `/readyz`, `/metrics`, `/debug/vars`. All stand in [`pages`].
+//! etcd's HTTP endpoints: `/version`, `/health`, `/livez`, `/readyz`, `/metrics` and `/debug/vars`. [`pages`] lists
+//! them all.
 //!
-//! Probes and dashboards made for etcd read these, so bodies, status codes and header fields are etcd 3.7's
-//! (`tests`, and recorded from a running etcd). They stand on the client port beside gRPC and on
-//! `--listen-metrics-urls`; the peer port has only `/version`, and `/members/hashkv` for members that compare themselves.
+//! Bodies, status codes and headers match etcd 3.7, so that existing probes and dashboards work (`tests`, recorded from
+//! a running etcd). They are served on the client port and, except for `/debug/`, on `--listen-metrics-urls`. The peer
+//! port has only `/version`, and `/members/hashkv` for comparing members.
 //!
-//! *Invariants*
-//! - No probe's answer takes longer than [`READ_TIMEOUT`], whatever state the member is in: one that hangs tells nothing.
-//! - Only GET is answered; everything else is refused with `Allow` (`tests::only_get`).
+//! # Invariants
 //!
-//! *Not here*: the JSON gateway under `/v3/` (`gateway`); of Go's debugging pages there are profiles ([`profile`]), and nothing else.
+//! - Every probe responds within [`READ_TIMEOUT`], whatever the member's state.
+//! - Only GET is served; other methods are rejected with `Allow` (`tests::only_get`).
+//!
+//! `gateway` serves the JSON API under `/v3/`. Go's `/debug/pprof/` is partly implemented by [`profile`].
 
 mod access;
 mod call_metrics;
@@ -43,29 +45,29 @@ use crate::{
     version,
 };
 
-/// How long a health check's read may take: etcd's request timeout with default elections, 5 s and two timeouts.
+/// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// What all runtimes share.
+/// State shared by all runtimes.
 pub struct Shared {
     pub memory: crate::memory::Budget,
     pub certificates: Arc<Certificates>,
     pub methods: Vec<MethodLabels>,
-    /// The calls of each runtime.
+    /// The call counters of each runtime.
     pub calls: Vec<Arc<Calls>>,
     pub quota_bytes: i64,
     /// Name, stage and value.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
-    /// For clients' ports.
+    /// The origin and host checks for client ports.
     pub access: Access,
-    /// `/debug/pprof/` is there.
+    /// Whether `/debug/pprof/` is enabled.
     pub profiles: bool,
     pub health: Checks,
-    /// Held while a hash is made for another member.
+    /// Held while computing a hash for another member.
     pub hashing: tokio::sync::Mutex<()>,
-    /// Of the audit log, if there is one.
+    /// The audit log's counters, if it is enabled.
     pub audited: Option<Arc<Audited>>,
-    /// Of instances, if any are to be made.
+    /// The counters of service health checks, if they are enabled.
     pub checked: Option<Arc<Checked>>,
 }
 
@@ -86,13 +88,13 @@ pub struct Http {
 /// Which endpoints a listener has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Face {
-    /// Clients' port: all of them, for whoever may ask.
+    /// The client port, subject to the origin and host checks.
     Client,
-    /// Clients' port when HTTP has one of its own: none.
+    /// A client port without HTTP endpoints, used when HTTP has its own port.
     Grpc,
-    /// The port for metrics: all of them.
+    /// The metrics port: version, health checks and metrics.
     Metrics,
-    /// Other members' port.
+    /// The peer port.
     Peer,
 }
 
@@ -101,14 +103,14 @@ impl Http {
         Self { handle, shared }
     }
 
-    /// Answers a request whose body is not looked at.
+    /// Handles a request, ignoring its body.
     pub async fn call<B>(&self, face: Face, request: Request<B>) -> Response<Bytes> {
         let (parts, _) = request.into_parts();
         let answer = self.answer(face, &parts);
         if face == Face::Client { self.access().give(&parts, answer).await } else { answer.await }
     }
 
-    /// What browsers' rules leave to the server, for whatever is on clients' port.
+    /// Returns the origin and host checks for all HTTP on the client port.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.shared.access
@@ -152,7 +154,7 @@ impl Http {
         reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
     }
 
-    /// This member's hash at a revision, for another member: reads the whole key space, so one at a time.
+    /// Returns this member's hash at a revision to a peer. It reads all keys, so only one runs at a time.
     async fn hash_kv(&self, query: &str) -> Response<Bytes> {
         let revision = health::values(query, "revision").next().and_then(|text| text.parse().ok());
         let Some(revision) = revision.map(Revision) else {
@@ -187,14 +189,14 @@ impl Http {
         }
     }
 
-    /// A read of the local store, or one that holds everything acknowledged.
+    /// Performs a serializable or linearizable read.
     async fn read(&self, serializable: bool) -> Result<(), Error> {
         let view = if serializable {
             self.handle.read_view()
         } else {
             tokio::time::timeout(READ_TIMEOUT, self.handle.linearizable()).await.unwrap_or(Err(Error::Timeout))?
         };
-        // The smallest key there can be: what is found does not matter, that the store answers does.
+        // Read the smallest possible key. Only the store's responsiveness matters.
         let _ = mvcc::get(&view.view, &[0]);
         Ok(())
     }

@@ -1,14 +1,14 @@
-//! Every page: where it is served, and to whom.
+//! The table of HTTP endpoints, with their listeners and access rules.
 //!
-//! There is no other way to a page than by this list, so none is there that nobody thought about. `docs/etcd-compatibility.md`
-//! has a row for each (`tests::every_page_is_documented`).
+//! Routing uses only this table, so no endpoint is exposed by accident. `docs/etcd-compatibility.md` has a row for each
+//! (`tests::every_page_is_documented`).
 
 use super::{Face, health::Selection, profile};
 
-/// To whom a page is shown.
+/// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Open {
-    /// Whoever reaches the port: probes, scrapers and other members have no names here.
+    /// No authentication: probes, scrapers and peers have no user identity.
     ToAll,
     /// The same, but only with `--enable-pprof`.
     IfAsked,
@@ -28,7 +28,7 @@ pub(super) enum Kind {
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) kind: Kind,
-    /// What it begins with, if there are several below it.
+    /// The path, or the prefix if the endpoint has subpaths.
     pub(super) path: &'static str,
     faces: &'static [Face],
     open: Open,
@@ -51,7 +51,7 @@ const fn page(kind: Kind, path: &'static str, faces: &'static [Face]) -> Page {
     Page { kind, path, faces, open: Open::ToAll }
 }
 
-/// The page at a path, if this port has one there.
+/// Returns the endpoint at `path`, if this listener serves it.
 pub(super) fn find(face: Face, path: &str, profiles: bool) -> Option<&'static Page> {
     let is_there = |page: &&Page| match page.kind {
         Kind::Probe => path.starts_with(page.path) && Selection::parse(&path[1..]).is_some(),

@@ -1,8 +1,8 @@
-//! `/debug/pprof/`, with `--enable-pprof`: where Go's profiles are in etcd, and in the same format, so that `go tool pprof`
-//! and whatever collects profiles read them.
+//! `/debug/pprof/`, enabled by `--enable-pprof`. It uses etcd's paths and Go's format, so `go tool pprof` and profile
+//! collectors work.
 //!
-//! They tell CPU time by thread, not by function: each thread here has one task and a name that says which (`node`'s door
-//! lists them), and the kernel counts without any cost or risk to the member. For functions there is `perf`.
+//! Profiles show CPU time per thread, not per function. Each thread has one job and a matching name (listed in `node`'s
+//! module docs), and the kernel's accounting adds no cost or risk. Use `perf` for functions.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use super::{health, not_found, plain, reply, variables::start_line};
 
 pub(super) const PREFIX: &str = "/debug/pprof/";
 
-/// Go's default, and far more than anybody waits for.
+/// The default duration, as in Go, and a generous maximum.
 const USUAL_SECONDS: u64 = 30;
 const MOST_SECONDS: u64 = 3_600;
 
@@ -61,12 +61,13 @@ pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
     }
 }
 
-/// By name, because threads of one name do the same. What the kernel does not tell is left out.
+/// Sums CPU time by thread name, because threads with the same name do the same job. Skips threads without kernel
+/// statistics.
 fn cpu_by_thread() -> BTreeMap<String, Duration> {
     let mut threads = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).ok();
-        // Nanoseconds on a processor come first (Documentation/scheduler/sched-stats).
+        // The first field is CPU time in nanoseconds (Documentation/scheduler/sched-stats).
         let spent = read("schedstat").and_then(|text| text.split(' ').next()?.parse().ok());
         if let (Some(name), Some(spent)) = (read("comm"), spent) {
             *threads.entry(name.trim().to_owned()).or_default() += Duration::from_nanos(spent);
@@ -75,7 +76,7 @@ fn cpu_by_thread() -> BTreeMap<String, Duration> {
     threads
 }
 
-/// google/pprof's `profile.proto`, as far as it is needed here.
+/// The required subset of google/pprof's `profile.proto`.
 mod proto {
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Profile {
@@ -140,7 +141,7 @@ mod proto {
 
 fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
     let nanoseconds = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-    // Strings go by their place; the first is empty.
+    // Strings are indexes into the string table, whose first entry is empty.
     let cpu = proto::ValueType { kind: 1, unit: 2 };
     let mut profile = proto::Profile {
         sample_type: vec![cpu],

@@ -1,4 +1,5 @@
-//! The same endpoints while the member recovers and nothing can be read: it lives, it is not ready, and it says why.
+//! The HTTP endpoints during recovery, when the store is unavailable. They report the member as live but not ready,
+//! with the reason.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::{
     version,
 };
 
-/// See the top of this file.
+/// The HTTP handler of a recovering member.
 #[derive(Clone)]
 pub struct Recovering {
     recovery: Arc<Recovery>,
@@ -52,7 +53,7 @@ impl Recovering {
                 let reason = serde_json::Value::from(self.recovery.text());
                 plain(StatusCode::SERVICE_UNAVAILABLE, format!("{{\"health\":\"false\",\"reason\":{reason}}}\n"))
             }
-            // A member that were restarted for it would begin anew with what it waits for.
+            // A failed liveness probe would restart the member, and its recovery with it.
             _ if selection.is_some_and(|selection| selection.kind == "livez") => plain(StatusCode::OK, "ok\n"),
             _ => plain(StatusCode::SERVICE_UNAVAILABLE, format!("[-]recovering failed: {}\n\n", self.recovery.text())),
         }

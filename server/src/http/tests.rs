@@ -45,7 +45,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
         shared.calls[0].started(0);
         shared.calls[1].started(0);
         let http = Http::new(node.handle(), Arc::new(shared));
-        // Reads that insist on everything acknowledged wait until there is a leader.
+        // A linearizable read waits until there is a leader.
         http.read(false).await.unwrap();
         while http.handle.agreed().cluster.is_none() {
             tokio::task::yield_now().await;
@@ -106,7 +106,7 @@ fn only_get() {
             assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
             assert_eq!(response.headers()["allow"], "GET");
         }
-        // The peers' port tells its version and nothing else.
+        // The peer port serves the version but no health checks.
         assert_eq!(ask(http, Method::GET, Face::Peer, "/version").await.status(), StatusCode::OK);
         assert_eq!(ask(http, Method::GET, Face::Peer, "/health").await.status(), StatusCode::NOT_FOUND);
     });

@@ -1,4 +1,4 @@
-//! `/debug/vars`: what a program in Go says of itself, as far as this one has it.
+//! Serves `/debug/vars`: the Go expvar variables that have an equivalent here.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -13,7 +13,7 @@ impl Http {
         let status = self.handle.status();
         let id = |member: MemberId| format!("{:x}", member.0);
         let leads = status.leader == Some(status.member);
-        // Only the leader knows.
+        // Only the leader tracks replication progress.
         let members = self.handle.progress().map(|progress| progress.members).unwrap_or_default();
         let progress: Map<_, _> =
             members.iter().map(|member| (id(member.id), json!({ "match": member.matched.0 }))).collect();
@@ -35,20 +35,20 @@ impl Http {
     }
 }
 
-/// The start line, without the passwords in it: whoever reads it need not know what the member knows.
+/// Returns the command line with passwords redacted.
 pub(super) fn start_line() -> Vec<String> {
     without_secrets(std::env::args())
 }
 
 fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
-    // Go's flags take their value behind a sign, or as the next argument.
+    // A Go-style flag takes its value after `=` or as the next argument.
     let mut is_value = false;
     let shown = |argument: String| {
         if std::mem::take(&mut is_value) {
             return "...".to_owned();
         }
         let (flag, value) = argument.split_once('=').map_or((&*argument, None), |(flag, value)| (flag, Some(value)));
-        // A user may have its password behind a colon.
+        // The user flag may have the form `user:password`.
         if !["discovery-password", "discovery-user"].contains(&flag.trim_start_matches('-')) {
             return argument;
         }

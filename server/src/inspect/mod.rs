@@ -1,20 +1,17 @@
-//! A stopped member's data folder, looked into and left as it is.
+//! Inspects the data directory of a stopped member.
 //!
-//! It promises that looking changes nothing: no file is written, made, renamed or cut, and a member that starts
-//! afterwards finds what it would have found. Damage is told in the words in which a start would tell it.
+//! Inspection does not write, create, rename or truncate any file. It reports damage with the same errors as start-up.
+//! The only operation here that modifies the directory is [`Stopped::skip_entry`].
 //!
-//! *Invariants*
-//! - *Nobody looks while a member runs*: the folder is locked as a member locks it ([`Stopped::open`];
-//!   `tests::a_folder_in_use_is_refused`).
-//! - *Nothing is written* (`tests::looking_changes_nothing`, which compares every byte of the folder).
-//! - *One decoder*: what is shown was read by the code that a start runs (`log::examine`, `Engine::open_to_look`).
+//! [`Stopped::open`] locks the directory and reads the identity. The log and the state are opened separately on demand,
+//! since one may be intact when the other is not. `conclavectl debug` formats the output.
 //!
-//! *Life of a look*: [`Stopped::open`] locks the folder and reads the identity; log and state are each opened when they
-//! are asked for, since one may be sound when the other is not.
+//! # Invariants
 //!
-//! *Not here*: what is printed, and how (`conclavectl debug`).
-//!
-//! The only change that this module can make is [`Stopped::skip_entry`].
+//! - The directory of a running member cannot be inspected, because [`Stopped::open`] takes the same lock
+//!   (`tests::a_folder_in_use_is_refused`).
+//! - Nothing is written (`tests::looking_changes_nothing` compares every byte).
+//! - Data is decoded by the same code as at start-up (`log::examine`, `Engine::open_to_look`).
 
 use std::{path::Path, sync::Arc};
 
@@ -37,17 +34,17 @@ mod tests;
 
 pub use skip::SkipError;
 
-/// Entries are read in pieces of this size.
+/// Size in bytes of the batches in which entries are read.
 const PIECE: u64 = 1 << 20;
 
-/// A locked folder of a member that does not run.
+/// The locked data directory of a stopped member.
 pub struct Stopped {
     dir: DataDir,
 }
 
 impl Stopped {
     /// # Errors
-    /// If there is no member's folder, or the member runs.
+    /// Fails if `path` is not a data directory, or if the member is running.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         Ok(Self { dir: DataDir::open_to_look(path)? })
     }
@@ -58,25 +55,25 @@ impl Stopped {
     }
 
     /// # Errors
-    /// What a start would stop for.
+    /// Returns the error that would stop start-up.
     pub fn log(&self) -> Result<Examined<RealIo>, log::OpenError> {
         let io = Arc::new(RealIo::to_look(&self.dir.log_dir()));
         log::examine(&io, self.dir.identity().incarnation)
     }
 
-    /// The state as it was flushed last. The database's own notes of this opening go to `notes`.
+    /// Opens the state as of its last flush. The database writes its info log to `notes`.
     ///
     /// # Errors
-    /// What a start would stop for.
+    /// Returns the error that would stop start-up.
     pub fn state(&self, notes: &Path) -> Result<State, OpenError> {
         Engine::open_to_look(&self.dir.kv_dir(), &EngineOptions::default(), notes).map(State)
     }
 }
 
-/// Hands the entries from `from` up to, not including, `to` to `each`, until it says that it has enough.
+/// Calls `each` on the entries in `from..to` until it returns `false`.
 ///
 /// # Errors
-/// If an entry cannot be read.
+/// Fails if an entry cannot be read.
 pub fn entries<I: LogIo>(
     log: &Examined<I>,
     from: LogIndex,
@@ -96,7 +93,7 @@ pub fn entries<I: LogIo>(
     Ok(())
 }
 
-/// What an entry asks for, in one line.
+/// Describes an entry in one line.
 #[must_use]
 pub fn describe(entry: &LogEntry) -> String {
     match entry.kind {
@@ -110,23 +107,23 @@ pub fn describe(entry: &LogEntry) -> String {
     }
 }
 
-/// A state that is only read.
+/// A read-only state.
 pub struct State(Engine);
 
 impl State {
-    /// Where it stands; None: within an entry, or in front of the first.
+    /// Returns the applied position, or `None` if the state is partway through an entry or before the first.
     #[must_use]
     pub fn point(&self) -> Option<Point> {
         Point::of_view(&self.0.view())
     }
 
-    /// As etcd's file; `point` is [`State::point`].
+    /// Exports the state as an etcd snapshot. `point` must be [`State::point`].
     #[must_use]
     pub fn export(&self, point: Point) -> Export {
         Export::measure(self.0.view(), point, &mut |_| {})
     }
 
-    /// Hands the records of a family to `each`, in order, until it says that it has enough.
+    /// Calls `each` on the records of a column family, in order, until it returns `false`.
     pub fn records(&self, family: Family, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
         let view = self.0.view();
         let mut cursor = view.scan(family, &[], None);
@@ -136,7 +133,7 @@ impl State {
     }
 }
 
-/// A key as people read it.
+/// Formats a stored key for display.
 #[must_use]
 pub fn key(family: Family, bytes: &[u8]) -> String {
     match Key::decode(family, bytes) {

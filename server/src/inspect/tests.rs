@@ -15,7 +15,7 @@ use crate::{
     types::{ClusterId, MemberId, Term},
 };
 
-/// A folder with a log of three entries and a state of two records, as a stopped member leaves it.
+/// Creates a stopped member's data directory with three log entries and two state records.
 fn folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let Opened::Fresh(fresh) = DataDir::open(&folder.path().join("data")).unwrap() else { panic!("it is empty") };
@@ -47,7 +47,7 @@ fn folder() -> tempfile::TempDir {
     folder
 }
 
-/// Every file with its bytes.
+/// Returns every file and its contents.
 fn everything(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(folder).unwrap() {

@@ -1,74 +1,75 @@
-//! How many leases one command ends when many have run out. Pure: `now_ms` is handed in.
+//! Sizes expiry commands when many leases expire at once. Reads no clock: the caller passes `now_ms`.
 //!
-//! A write waits for such commands in front of it. So they are as few and as small as keeps up [`A_MS`]: one at a time. Where a commit
-//! takes longer they are larger, and a write, which takes longer there too, feels them as little. Behind that pace there are two, of
-//! which one is synced while the other is applied (decisions 038, 042 and 043).
+//! Writes wait for earlier expiry commands, so these are sent one at a time and are as small as the target rate
+//! [`A_MS`] allows. With slower commits they are larger, but writes are slower too, so the relative impact is the same.
+//! When expiry lags the target, two commands are in flight: one is synced while the other is applied.
 //!
-//! All that only hides commits. Where applying itself cannot keep the pace, as on a slow processor or with many keys on each lease, larger
-//! commands would end nothing sooner and hold writes up for longer. So they do not grow for what is lost by applying (`docs/decisions/background-work.md`).
+//! This only hides commit latency. If apply is the bottleneck (a slow CPU, or many keys per lease), larger commands
+//! would delay writes without expiring leases sooner. So lag caused by apply does not enlarge them
+//! (`docs/decisions/background-work.md`).
 
 use std::time::Duration;
 
 use super::expiry::FEW_HANDED_OUT;
 
-/// Leases that end in a millisecond, at least: 100,000 in less than 2.9 seconds.
+/// Minimum target rate in leases per millisecond: 100,000 in under 2.9 seconds.
 const A_MS: u64 = 35;
-/// A command grows by the square of what is behind that, counted in so many leases. One slow sync changes it little, and a slow disk
-/// has the largest after an eighth of a second.
+/// A command grows by the square of the lag, measured in units of this many leases. One slow sync has little effect,
+/// and a slow disk reaches the maximum size after 125 ms.
 const BEHIND: u64 = 200;
-/// Who applies for this part of the time could end no more leases by larger commands.
+/// Apply utilization at which larger commands no longer increase the expiry rate.
 const BUSY_PERCENT: u64 = 95;
-/// What the pace asks of a command whose commit takes fifteen milliseconds.
+/// Maximum leases per command: enough for the target rate when a commit takes 15 ms.
 const MOST: usize = 512;
 
-/// So many leases behind the pace, a second command sets out. A write then waits for both; but one alone must grow to more than both
-/// once applying takes most of the time that the pace allows.
+/// Lag, in leases, at which a second command is proposed. A write then waits for both, but once apply uses most of the
+/// time budget, a single command would have to be larger than the two combined.
 const BEHIND_FOR_TWO: u64 = 100;
 
-/// None: no lease waits for its turn.
+/// Tracks expired leases that are not yet proposed. Holds `None` if there are none.
 #[derive(Debug, Default)]
 pub(super) struct Backlog(Option<Waiting>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Waiting {
-    /// Leases have waited without a break since then.
+    /// When the current backlog began.
     since_ms: u64,
-    /// So many have had their turn since.
+    /// Leases taken since `since_ms`.
     taken: u64,
-    /// Of them in the last command.
+    /// Leases in the last command.
     last: usize,
-    /// So many more were due while commands were applied that took longer than the pace allows.
+    /// Lag, in leases, caused by commands that applied too slowly for the target rate.
     excused: u64,
 }
 
 impl Backlog {
-    /// Leases by which the pace is missed.
+    /// Returns the number of leases by which expiry lags the target rate.
     fn owed(&self, now_ms: u64) -> u64 {
         let due = |waiting: Waiting| now_ms.saturating_sub(waiting.since_ms).saturating_mul(A_MS);
         self.0.map_or(0, |waiting| due(waiting).saturating_sub(waiting.taken))
     }
 
-    /// Whether another command may set out while so many leases are on their way.
+    /// Returns whether another command may be proposed with `on_their_way` leases in flight.
     pub(super) fn has_room(&self, on_their_way: usize, now_ms: u64) -> bool {
         let beside = self.0.filter(|_| self.owed(now_ms) >= BEHIND_FOR_TWO).map_or(0, |waiting| waiting.last);
         on_their_way < FEW_HANDED_OUT + beside
     }
 
-    /// Leases of the next command, at most.
+    /// Returns the maximum number of leases in the next command.
     pub(super) fn piece(&self, now_ms: u64) -> usize {
         let behind = self.owed(now_ms).saturating_sub(self.0.map_or(0, |waiting| waiting.excused));
         let more = usize::try_from((behind / BEHIND).saturating_pow(2)).unwrap_or(MOST);
         FEW_HANDED_OUT.saturating_add(more).min(MOST)
     }
 
-    /// So many were handed out; `more_wait` behind them.
+    /// Records that `leases` leases were taken, and whether more are waiting.
     pub(super) fn took(&mut self, leases: usize, more_wait: bool, now_ms: u64) {
         let before = self.0.unwrap_or(Waiting { since_ms: now_ms, ..Waiting::default() });
         let last = if leases > 0 { leases } else { before.last };
         self.0 = more_wait.then_some(Waiting { taken: before.taken + leases as u64, last, ..before });
     }
 
-    /// To apply a command of so many leases took so long.
+    /// Records how long a command of `leases` leases took to apply.
     pub(super) fn applied(&mut self, leases: usize, time: Duration) {
         if let Some(waiting) = &mut self.0 {
             let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -82,7 +83,8 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    /// Milliseconds until 100,000 are gone if a command takes so many microseconds, and the largest command.
+    /// Returns the milliseconds needed to expire 100,000 leases at `command_us` per command, and the largest command
+    /// size.
     fn drained(backlog: &mut Backlog, from_ms: u64, command_us: u64) -> (u64, usize) {
         let (mut left, mut us, mut largest) = (100_000, 0, 0);
         while left > 0 {
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn commands_are_as_small_as_keeps_the_pace() {
-        // One for all of them: the quiet between two backlogs is no debt.
+        // Shared by all cases, to check that idle time between backlogs does not count as lag.
         let mut backlog = Backlog::default();
         for (minute, (command_us, within_ms, at_most)) in (1..).zip([
             (300, 1_000, 32),
@@ -113,7 +115,7 @@ mod tests {
 
     #[test]
     fn commands_do_not_grow_where_applying_is_the_limit() {
-        // Cheap ones at the pace come first. Then a processor that is too slow, and leases with a hundred keys each.
+        // First cheap leases at the target rate, then a slow CPU, then leases with 100 keys each.
         let (mut backlog, mut us) = (Backlog::default(), 0);
         for (lease_us, idle_us) in [(10, 590), (35, 40), (2_000, 1_000)] {
             for _ in 0..1_000 {

@@ -1,4 +1,4 @@
-//! When each lease runs out, on the leader's monotonic clock. Pure: `now_ms` is handed in.
+//! Tracks lease deadlines on the leader's monotonic clock. The caller passes `now_ms`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,46 +11,48 @@ use crate::{
     types::{LeaseId, LogIndex},
 };
 
-/// A lease that ran out and is still there after this time is handed out again: the command that ends it may have been lost
-/// on the way to the log. etcd waits as long.
+/// An expiry is proposed again if the lease still exists after this long, since the proposal may have been lost. etcd
+/// uses the same interval.
 pub(super) const RETRY_MS: u64 = 3_000;
 
-/// While so many leases were handed out and their end was not seen, no others are, unless the pace is missed (`backlog`).
+/// With this many expiries in flight, no more are proposed unless expiry lags its target rate (`backlog`).
 pub const FEW_HANDED_OUT: usize = 32;
 
-/// So many leases with a key each fill a tenth of the default memtables when they end.
+/// Expiring this many leases with one key each fills a tenth of the default memtables.
 pub(super) const MANY: usize = 20_000;
-/// Time enough to notice that and to flush.
+/// Lead time needed to detect a mass expiry and flush before it.
 const SOON_MS: u64 = 3_000;
 
-/// What is left of a lease is noted once half of it went by since its last renewal, and each time that as much went by
-/// again. A client that lives renews after a third, so its leases cost nothing. Not more often than each second, which is
-/// the least that etcd's API can tell, nor more seldom than etcd does.
+/// Bounds on the checkpoint interval.
+///
+/// A lease's remaining TTL is checkpointed each time half its TTL passes without a renewal. Live clients renew after a
+/// third, so they cause no checkpoints. The minimum is the resolution of etcd's API, and the maximum is etcd's
+/// interval.
 const NOTE_AFTER_MS: std::ops::RangeInclusive<u64> = 1_000..=300_000;
-/// Clocks of two members run apart by less than this part of the time: ten times what quartz does at its worst.
+/// Clocks of two members drift apart by less than 1 part in this many, ten times the worst case for quartz.
 const DRIFT: u64 = 1_000;
 
-/// The leader's clockwork. On other members it is empty, and learns nothing.
+/// The leader's lease deadlines. On other members it is empty and ignores updates.
 ///
-/// It holds one entry a lease, whatever the number of renewals.
+/// Holds one entry per lease, regardless of the number of renewals.
 #[derive(Debug, Default)]
 pub struct Expiry(Option<Deadlines>);
 
 #[derive(Debug, Default)]
 struct Deadlines {
-    /// Beyond its TTL a lease lives so much longer, because its client counts from when it hears of a grant or renewal.
+    /// Time added to the TTL, because a client counts from when it receives the grant or renewal response.
     grace_ms: u64,
     leases: BTreeMap<LeaseId, Lease>,
-    /// When a lease runs out. One entry for each of `leases` that was not handed out.
+    /// Deadlines of the `leases` not yet taken for expiry.
     due: BTreeSet<(u64, LeaseId)>,
-    /// When one that was handed out is handed out again.
+    /// Retry times of the leases already taken for expiry.
     again: BTreeSet<(u64, LeaseId)>,
     backlog: Backlog,
-    /// When what is left of a lease may have to be noted; it may have been renewed since. One entry for each of `leases`.
+    /// When each of `leases` next needs a checkpoint, unless it has been renewed.
     notes: BTreeSet<(u64, LeaseId)>,
-    /// Leases whose holder waits for the log to say that all is left of them.
+    /// Leases whose holder is waiting for the checkpoint to be cleared through the log.
     clears: BTreeSet<LeaseId>,
-    /// Of the last note.
+    /// Sequence number of the last checkpoint.
     number: u64,
 }
 
@@ -63,33 +65,33 @@ struct Lease {
     due: u64,
     /// Its time in `notes`.
     note: u64,
-    /// Last renewed, or noted.
+    /// Time of the last renewal or checkpoint.
     since: u64,
     noted: Noted,
     handed_out: bool,
-    /// The last stream by which its holder was heard of, if the lease is a session: see [`Expiry::held`].
+    /// For a session, the latest stream on which it was renewed. See [`Expiry::held`].
     stream: u64,
-    /// Until then its holder may rely on what it was told in an earlier leader's time, by a stream that this one has not heard of.
+    /// Until this time the holder may rely on a renewal by an earlier leader, on a stream unknown to this one.
     relied_on: u64,
 }
 
-/// Whether the log says that less than all is left of a lease.
+/// Whether the log has a checkpoint of less than the lease's full TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Noted {
-    /// It does not, and nothing on its way does.
+    /// No checkpoint is stored or in flight.
     No,
-    /// It does, or will.
+    /// A checkpoint is stored or in flight.
     Yes,
-    /// The lease was renewed, so that must be taken back: by the note of this number, made at that time.
+    /// The lease was renewed, and its checkpoint is being cleared by the [`Note`] with `number`, created at time `at`.
     TakenBack { number: u64, at: u64 },
 }
 
-/// What the log is to say of a lease.
+/// A checkpoint of a lease's remaining TTL, to be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Note {
     pub id: LeaseId,
     pub granted: LogIndex,
-    /// None: all of it.
+    /// `None` clears the checkpoint, restoring the full TTL.
     pub left_ms: Option<i64>,
     pub number: u64,
 }
@@ -100,10 +102,11 @@ impl Expiry {
         Self::default()
     }
 
-    /// A new leader starts over: every lease gets what was noted as left of it, or its full TTL, and `extend_ms` on top,
-    /// because clients could not renew while there was no leader. A lease of which nothing is noted may have been renewed
-    /// just now; so may have a lease of which something is, but whoever renewed it was not told so. Many leases get more,
-    /// none gets less. `grace_ms`: what a renewal adds to the TTL.
+    /// Rebuilds all deadlines when this member becomes leader.
+    ///
+    /// Each lease gets its checkpointed or full TTL, plus `extend_ms` because clients could not renew without a leader.
+    /// A lease without a checkpoint may have just been renewed. So may one with a checkpoint, but that renewal was not
+    /// acknowledged. Leases may therefore gain time but never lose any. A renewal adds `grace_ms` to the TTL.
     pub fn promote(
         &mut self,
         leases: impl Iterator<Item = (LeaseId, Standing)>,
@@ -117,7 +120,7 @@ impl Expiry {
             let ttl_ms = millis(grant.ttl_ms);
             let whole = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
             let left = left_ms.map_or(whole, millis).min(ttl_ms);
-            // What went by was measured on another member's clock.
+            // The elapsed time was measured on another member's clock.
             let deadline = latest.saturating_add(left).saturating_add((ttl_ms - left) / DRIFT);
             let noted = if left_ms.is_some() { Noted::Yes } else { Noted::No };
             deadlines.begin(id, grant, deadline, now_ms, noted);
@@ -126,12 +129,12 @@ impl Expiry {
         self.0 = Some(deadlines);
     }
 
-    /// Not leader any more: no deadlines, renewals refused.
+    /// Drops all deadlines when leadership is lost. Renewals are then rejected.
     pub fn demote(&mut self) {
         self.0 = None;
     }
 
-    /// Whether this member keeps the time, that is, leads.
+    /// Returns whether this member tracks deadlines, that is, is the leader.
     #[must_use]
     pub fn keeps_time(&self) -> bool {
         self.0.is_some()
@@ -144,7 +147,7 @@ impl Expiry {
         }
     }
 
-    /// Its grant, though it was applied only now, is an earlier leader's, who may have renewed it by any stream.
+    /// Marks a newly applied grant as made by an earlier leader, which may have renewed it on any stream.
     pub fn inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(deadlines) = &mut self.0 {
             deadlines.inherited(id, now_ms);
@@ -157,12 +160,14 @@ impl Expiry {
         }
     }
 
-    /// The log says how much is left of the lease: less than all (`noted`), or all. `number`: of the note, if this leader
-    /// made it; a note of an earlier one may be followed by others that this leader made, or took over with the table.
+    /// Records that an applied entry set (`noted`) or cleared the lease's checkpoint.
     ///
-    /// A leader is promoted in front of what earlier ones left unapplied. When one of them took a note back, it may have
-    /// told somebody since that the lease is renewed, and the table at the promotion still had the note: the lease gets
-    /// its full time from here on.
+    /// `number` is present only if this leader proposed the entry. An earlier leader's checkpoint may be followed by
+    /// others that this leader proposed or inherited with the table.
+    ///
+    /// A leader is promoted before it has applied all entries of earlier terms. If one of those clears a checkpoint,
+    /// the earlier leader may have acknowledged a renewal that the table did not reflect at promotion. The lease then
+    /// gets its full TTL from now.
     pub fn noted(&mut self, id: LeaseId, noted: bool, number: Option<u64>, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
@@ -179,19 +184,20 @@ impl Expiry {
         }
     }
 
-    /// Whether a renewal of this lease may be answered: no later leader will count from before it.
+    /// Returns whether a renewal may be acknowledged: no later leader will count from an older checkpoint.
     #[must_use]
     pub fn is_settled(&self, id: LeaseId) -> bool {
         let lease = self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id));
         lease.is_none_or(|lease| lease.noted == Noted::No || mutants::is(Mutant::NoteStays))
     }
 
-    /// New remaining TTL in ms (the full one); none: no such lease, or it ran out. To be answered once it is settled.
+    /// Renews a lease and returns its full TTL in milliseconds, or `None` if it is unknown or expired. The response
+    /// must wait for [`Expiry::is_settled`].
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let deadlines = self.0.as_mut()?;
         let lease = *deadlines.leases.get(&id)?;
         if lease.deadline <= now_ms {
-            // Its revocation may stand in the log already. Once it ran out it stays so, whoever asks.
+            // Its revocation may already be in the log, so an expired lease stays expired.
             return None;
         }
         let take_back = match lease.noted {
@@ -203,31 +209,30 @@ impl Expiry {
         if take_back {
             deadlines.clears.insert(id);
         }
-        // A new leader may have given it more than its TTL; a renewal never takes away.
+        // A new leader may have extended it beyond its TTL. A renewal never shortens it.
         let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
         let deadline = lease.deadline.max(renewed);
         deadlines.set(id, Lease { deadline, due: deadline, since: now_ms, ..lease });
         Some(signed(lease.ttl_ms))
     }
 
-    /// The lease is a session, and its holder renewed it by this stream; later ones have higher numbers.
+    /// Records that a session was renewed on `stream`. Later streams have higher numbers.
     pub fn held(&mut self, id: LeaseId, stream: u64) {
         if let Some(lease) = self.0.as_mut().and_then(|deadlines| deadlines.leases.get_mut(&id)) {
             lease.stream = lease.stream.max(stream);
         }
     }
 
-    /// Whether the lease is there, and its holder was heard of neither by this stream nor by a later one.
+    /// Returns whether the lease exists and has not been renewed on `stream` or a later one.
     #[must_use]
     pub fn has_missed(&self, id: LeaseId, stream: u64) -> bool {
         self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id)).is_some_and(|lease| lease.stream < stream)
     }
 
-    /// The stream broke by which the holder of a session was heard of: no more than `left_ms` is left, if the holder does not come by
-    /// another one.
+    /// Shortens a session to at most `left_ms` after its stream broke. The holder can still renew on another stream.
     ///
-    /// It counts only if this leader heard of the holder by that stream last: by a later one it lives. A later one that only an earlier
-    /// leader heard of may be relied on for one TTL of this leader's time; before that is over the lease does not end.
+    /// Has no effect unless `stream` is the latest one that this leader has seen. A later stream known only to an
+    /// earlier leader may be relied on for one TTL into this leader's term, so the deadline is never moved before that.
     pub fn hasten(&mut self, id: LeaseId, stream: u64, left_ms: u64, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
@@ -237,17 +242,17 @@ impl Expiry {
         }
     }
 
-    /// (remaining ms, granted ms); the remaining time is 0 when it ran out and is not revoked yet.
+    /// Returns the remaining and granted TTL in milliseconds. An expired lease that is not yet revoked has 0 remaining.
     #[must_use]
     pub fn remaining(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.0.as_ref()?.leases.get(&id)?;
-        // Never more than was granted, though a new leader may have added to it.
+        // Cap at the granted TTL, even if a new leader extended the lease.
         let left = lease.deadline.saturating_sub(now_ms).min(lease.ttl_ms);
         Some((signed(left), signed(lease.ttl_ms)))
     }
 
-    /// At most `max` leases that ran out and were not handed out within the last [`RETRY_MS`], oldest first, each with
-    /// the log index of its grant; no new ones while too many are on their way ([`FEW_HANDED_OUT`]).
+    /// Takes up to `max` expired leases not taken within the last [`RETRY_MS`], oldest first, each with the log index
+    /// of its grant. Returns only retries while too many are in flight ([`FEW_HANDED_OUT`]).
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
         let (mut taken, is_free) = (Vec::new(), deadlines.backlog.has_room(deadlines.again.len(), now_ms));
@@ -263,7 +268,7 @@ impl Expiry {
         taken
     }
 
-    /// Those of the next command: [`Expiry::take_expired`], as many as keep the pace.
+    /// Like [`Expiry::take_expired`], with a batch size that sustains the target rate.
     pub fn take_piece(&mut self, now_ms: u64) -> Vec<(LeaseId, LogIndex)> {
         let taken = self.take_expired(now_ms, self.0.as_ref().map_or(0, |deadlines| deadlines.backlog.piece(now_ms)));
         let more_wait = self.has_due(now_ms);
@@ -273,20 +278,21 @@ impl Expiry {
         taken
     }
 
-    /// To apply the end of so many took so long.
+    /// Records how long the expiry of `leases` leases took to apply.
     pub fn ending_took(&mut self, leases: usize, time: Duration) {
         if let Some(deadlines) = &mut self.0 {
             deadlines.backlog.applied(leases, time);
         }
     }
 
-    /// Whether a lease waits to be handed out.
+    /// Returns whether any lease is due to be taken for expiry.
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
         self.next_due_ms().is_some_and(|due| due <= now_ms)
     }
 
-    /// Whether many leases are about to run out, as far as the last of them tells: its holder has let half of its time pass.
+    /// Returns whether many leases are about to expire, judged by whether the last of them has gone half its TTL
+    /// without renewal.
     #[must_use]
     pub fn many_end_soon(&self, now_ms: u64) -> bool {
         let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
@@ -294,7 +300,7 @@ impl Expiry {
         soon.nth(MANY - 1).is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].noted == Noted::Yes)
     }
 
-    /// At most `awaited` notes for which somebody waits, and `others` that are due.
+    /// Takes up to `awaited` checkpoint clears that renewals wait for, and up to `others` checkpoints that are due.
     pub fn take_notes(&mut self, now_ms: u64, awaited: usize, others: usize) -> Vec<Note> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
         let mut notes = Vec::new();
@@ -303,7 +309,7 @@ impl Expiry {
         {
             notes.extend(deadlines.take_back(id, now_ms));
         }
-        // Each lease that is looked at is put back for later; so many looks are enough for a lease a look and nothing else.
+        // Each iteration examines one lease and reschedules it, so `others` also bounds the work.
         for _ in 0..others {
             let Some(&(_, id)) = deadlines.notes.first().filter(|(at, _)| *at <= now_ms) else { break };
             notes.extend(deadlines.note(id, now_ms));
@@ -311,7 +317,7 @@ impl Expiry {
         notes
     }
 
-    /// When the next lease is due, so that whoever waits need not look before.
+    /// Returns when the next lease is due, so that the caller can sleep until then.
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
         let deadlines = self.0.as_ref()?;
@@ -345,8 +351,7 @@ impl Deadlines {
         }
     }
 
-    /// The lease to hand out next. One that was handed out before has its place among those on their way already, so what
-    /// was lost there comes again however many wait.
+    /// Returns the next lease to take. A retry already counts as in flight, so it is exempt from the in-flight limit.
     fn next(&self, is_free: bool) -> Option<(u64, LeaseId)> {
         let waits = self.due.first().filter(|_| is_free);
         [waits, self.again.first()].into_iter().flatten().min().copied()
@@ -385,7 +390,7 @@ impl Deadlines {
         self.number
     }
 
-    /// The log is to say that all is left of a lease that was renewed.
+    /// Creates the note that clears a renewed lease's checkpoint.
     fn take_back(&mut self, id: LeaseId, now_ms: u64) -> Option<Note> {
         let lease = *self.leases.get(&id)?;
         let number = self.next_number();
@@ -393,7 +398,7 @@ impl Deadlines {
         Some(Note { id, granted: lease.granted, left_ms: None, number })
     }
 
-    /// The lease is looked at; there is nothing to note if it was renewed, ran out, or is being taken back.
+    /// Creates a checkpoint, unless the lease was renewed, has expired, or its checkpoint is being cleared.
     fn note(&mut self, id: LeaseId, now_ms: u64) -> Option<Note> {
         let lease = self.leases[&id];
         let after = note_after(lease.ttl_ms);

@@ -1,7 +1,7 @@
-//! The replicated table: id to grant, and which keys hang on each lease. All of it in the engine, nothing in memory.
+//! Stores the replicated leases and their attached keys, entirely in the engine.
 //!
-//! Values: of a lease, as varints, the TTL in milliseconds and the log index of its grant (version 1), and then what is left
-//! of it in milliseconds, where a leader noted that (version 2); of an attached key nothing (version 1).
+//! A lease's value consists of varints: the TTL in milliseconds and the log index of the grant (version 1), followed by
+//! the remaining milliseconds if it has a checkpoint (version 2). An attached key's value has no payload (version 1).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
@@ -11,9 +11,9 @@ use crate::{
     types::{LeaseId, LogIndex},
 };
 
-/// First byte of every value of both families.
+/// First byte of values in both column families, except checkpointed leases.
 const VERSION: u8 = 1;
-/// Of a lease of which a leader noted what is left.
+/// First byte of a checkpointed lease's value.
 const NOTED: u8 = 2;
 const ATTACHED: Bytes = Bytes::from_static(&[VERSION]);
 
@@ -21,31 +21,31 @@ const ATTACHED: Bytes = Bytes::from_static(&[VERSION]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
     pub ttl_ms: i64,
-    /// Where the grant stands in the log. It tells a lease from an earlier one of the same id.
+    /// Log index of the grant. Distinguishes the lease from an earlier one with the same ID.
     pub index: LogIndex,
 }
 
-/// A lease as it stands in the table.
+/// A lease as stored in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
     pub grant: Grant,
-    /// What a leader noted as left of it, if it was not renewed since.
+    /// The checkpointed remaining TTL, unless the lease has been renewed since.
     pub left_ms: Option<i64>,
 }
 
-/// None: there is no such lease.
+/// Returns the lease's grant and checkpoint, if the lease exists.
 #[must_use]
 pub fn get(read: &impl Read, id: LeaseId) -> Option<Grant> {
     standing(read, id).map(|standing| standing.grant)
 }
 
-/// None: there is no such lease.
+/// Returns the lease's grant and checkpoint, if the lease exists.
 #[must_use]
 pub fn standing(read: &impl Read, id: LeaseId) -> Option<Standing> {
     read.get(&Key::Lease(id)).map(|value| read_standing(id, &value))
 }
 
-/// As [`standing`], of each of them.
+/// Like [`standing`], for each of `ids`.
 #[must_use]
 pub fn each_standing(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<Standing>> {
     let keys: Vec<_> = ids.iter().copied().map(Key::Lease).collect();
@@ -57,12 +57,12 @@ pub fn grant(batch: &mut Batch, id: LeaseId, grant: Grant) {
     note(batch, id, Standing { grant, left_ms: None });
 }
 
-/// Writes down how a lease stands.
+/// Stores a lease's grant and checkpoint.
 pub fn note(batch: &mut Batch, id: LeaseId, standing: Standing) {
     batch.put(&Key::Lease(id), encode(standing));
 }
 
-/// Forgets the lease itself. Its keys must have been detached before.
+/// Deletes the lease record. Its keys must already be detached.
 pub fn remove(batch: &mut Batch, id: LeaseId) {
     batch.delete(&Key::Lease(id));
 }
@@ -75,15 +75,16 @@ pub fn detach(batch: &mut Batch, id: LeaseId, key: &[u8]) {
     batch.delete(&Key::LeaseKey { lease: id, key });
 }
 
-/// Keys on the lease, in order.
+/// Returns the keys attached to the lease, in order.
 #[must_use]
 pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
     held(read, &[id], &[], usize::MAX).into_iter().map(|(_, key)| key).collect()
 }
 
-/// At most `max` keys on the leases, ordered by lease and key; of the first lease those from `from` on. `leases` ascends.
+/// Returns up to `max` keys attached to `leases`, ordered by lease and key, starting at `from` in the first lease.
+/// `leases` must be ascending.
 ///
-/// One cursor serves all of them, for to make one costs more than to read what hangs on a lease.
+/// Uses a single cursor, because creating one costs more than reading a lease's keys.
 #[must_use]
 pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
     let (Some(first), Some(end)) = (leases.first(), leases.last()) else { return Vec::new() };
@@ -112,7 +113,7 @@ pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Ve
     found
 }
 
-/// How many there are; it walks over all of them.
+/// Counts the leases with a full scan.
 #[must_use]
 pub fn count(read: &impl Read) -> u64 {
     let mut cursor = read.scan(Family::Leases, &[], None);
@@ -125,7 +126,7 @@ pub fn all(read: &impl Read) -> Vec<(LeaseId, Grant)> {
     standings(read).into_iter().map(|(id, standing)| (id, standing.grant)).collect()
 }
 
-/// All leases and how they stand, by id.
+/// Returns all leases with their checkpoints, ordered by ID.
 #[must_use]
 pub fn standings(read: &impl Read) -> Vec<(LeaseId, Standing)> {
     let mut found = Vec::new();

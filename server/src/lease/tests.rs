@@ -10,7 +10,7 @@ use crate::{
     types::{LeaseId, LogIndex},
 };
 
-/// The index is that of the TTL, so that a test can tell whose it is.
+/// Returns a grant whose index equals its TTL, so that tests can identify it.
 fn lasting(ttl_ms: i64) -> Grant {
     Grant { ttl_ms, index: LogIndex(ttl_ms.unsigned_abs()) }
 }
@@ -79,10 +79,10 @@ fn keys_of_one_lease_are_apart_from_its_neighbours() {
     assert_eq!(table::get(&view, LeaseId(9)), None);
 }
 
-/// What the clockwork promises, told naively: deadlines in a map, every question answered by looking at all of them.
+/// A naive model of `Expiry`: a map of deadlines that every query scans in full.
 #[derive(Default)]
 struct Model {
-    /// id → (ttl, deadline, when it may be handed out again)
+    /// Maps ID to (TTL, deadline, next time that it may be taken).
     leases: BTreeMap<LeaseId, (u64, u64, u64)>,
 }
 
@@ -159,10 +159,10 @@ fn few_are_on_their_way() {
     let first = expiry.take_expired(5_000, 50);
     assert_eq!((first.len(), expiry.take_expired(5_010, 50).len()), (50, 0), "no more until they are revoked");
     first.iter().for_each(|(id, _)| expiry.revoked(*id));
-    // A few that are lost hold nobody up.
+    // A few lost expiries do not block others.
     let lost = [expiry.take_expired(5_020, 19), expiry.take_expired(5_020, 45)].concat();
     assert_eq!(lost.len(), 64);
-    // What was lost on the way comes again, whatever is on its way.
+    // Lost expiries are retried regardless of how many are in flight.
     assert_eq!(expiry.take_expired(5_020 + RETRY_MS, usize::MAX), lost);
     assert_eq!(expiry.list().len(), 1_950, "handed out is not forgotten");
 }
@@ -210,7 +210,7 @@ fn left_is_remembered() {
     let mut next = Expiry::new();
     let standing = Standing { grant: lasting(ttl_ms), left_ms: note.left_ms };
     next.promote([(id, standing)].into_iter(), 7_000, 1_000, 500);
-    // 50 s, the extension, and a thousandth of what another clock measured.
+    // 50 s, the extension, and 0.1% of the time measured on another clock.
     assert_eq!(next.next_due_ms(), Some(7_000 + 1_000 + 50_000 + 50));
     assert!(!next.is_settled(id));
     assert_eq!(next.renew(id, 8_000), Some(ttl_ms));
@@ -220,7 +220,7 @@ fn left_is_remembered() {
     assert!(!next.is_settled(id), "an earlier leader's");
     next.noted(id, false, Some(back.number), 8_000);
     assert!(next.is_settled(id));
-    // The longest leases are noted every five minutes, the shortest every second.
+    // The longest leases are checkpointed every five minutes, the shortest every second.
     for (ttl_ms, first) in [(10_000_000, 300_000), (1_500, 1_000)] {
         let mut expiry = Expiry::new();
         expiry.promote(std::iter::empty(), 0, 0, 0);
@@ -229,8 +229,8 @@ fn left_is_remembered() {
     }
 }
 
-/// A lease was expired after 1,904 ms of 2,000: its renewal was answered, the member started again, and led before it had
-/// applied anew that the note of what was left is taken back (simulator, seed 20620).
+/// A member acknowledges a renewal, restarts, and becomes leader before it reapplies the entry that clears the
+/// checkpoint. The lease must not expire early (simulator seed 20620).
 #[test]
 fn a_note_that_an_earlier_leader_took_back_is_no_longer_counted_on() {
     let (id, ttl_ms) = (LeaseId(1), 2_000);
@@ -245,15 +245,15 @@ fn a_note_that_an_earlier_leader_took_back_is_no_longer_counted_on() {
     assert_eq!(expiry.take_expired(2_509, 10), []);
 }
 
-/// A log between leaders, of which each change may lose the end.
+/// Models a log that may lose its tail at each leader change.
 #[derive(Default)]
 struct Noting {
     term: u64,
     table: BTreeMap<LeaseId, Standing>,
     log: Vec<(u64, Note)>,
-    /// Renewals that wait until they may be answered.
+    /// Renewals waiting to be acknowledged.
     waiting: Vec<(LeaseId, u64)>,
-    /// When the last renewal came that was answered, or the grant.
+    /// Arrival time of the last acknowledged renewal, or of the grant.
     told: BTreeMap<LeaseId, u64>,
     expired: usize,
     taken_back: usize,
@@ -272,7 +272,7 @@ impl Noting {
         expiry.noted(note.id, note.left_ms.is_some(), (term == self.term).then_some(note.number), now);
     }
 
-    /// A leader answers only when what others left in the log is applied.
+    /// A leader responds only after applying all entries of earlier terms.
     fn answer(&mut self, expiry: &Expiry) {
         if self.log.iter().any(|(term, _)| *term < self.term) {
             return;
@@ -381,12 +381,12 @@ fn a_stream_that_broke_hastens_its_session_alone() {
     assert_eq!(remaining(&expiry, 1_500), Some(5_000), "its holder came by another stream");
 }
 
-/// A later stream may have been told of more time by the leader before, and this one hears of it only at its next renewal.
+/// The previous leader may have renewed the lease on a later stream, which this leader sees only at the next renewal.
 #[test]
 fn what_an_earlier_leader_promised_is_kept() {
     let (mut expiry, id) = (Expiry::new(), LeaseId(1));
     expiry.promote(std::iter::once((id, whole(5_000))), 10_000, 2_000, 0);
-    // Of the stream before that one, this was under way for long.
+    // A long-delayed renewal from the older stream.
     expiry.renew(id, 10_100);
     expiry.held(id, 2);
     expiry.hasten(id, 2, 600, 10_200);

@@ -1,14 +1,14 @@
-//! How long a lease may live.
+//! Limits on lease TTLs.
 
 use crate::error::Error;
 
-/// etcd's bound on a TTL, in seconds (its `MaxLeaseTTL`); clients are told of more than this as a mistake.
+/// Maximum TTL in seconds (etcd's `MaxLeaseTTL`). Larger requests are rejected.
 pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// The TTL in milliseconds that a request for `seconds` is granted.
+/// Returns the TTL in milliseconds granted to a request for `seconds`.
 ///
-/// No lease lives shorter than one and a half election timeouts, rounded up to a second (etcd's minimum): a shorter one
-/// would run out while its holder looks for the new leader. Zero and less mean the minimum.
+/// As in etcd, the minimum is 1.5 election timeouts, rounded up to a second. A shorter lease would expire while its
+/// holder searches for the new leader. Zero or a negative value selects the minimum.
 pub fn clamp_ttl(seconds: i64, election_ms: u64) -> Result<i64, Error> {
     if seconds > MAX_TTL_SECONDS {
         return Err(Error::LeaseTTLTooLarge);

@@ -1,10 +1,10 @@
-//! Raft's membership, as it stands beside the applied index: who votes, who only listens, and who is on the way out.
+//! Computes the Raft configuration (voters, learners and outgoing voters) stored with the applied index.
 //!
-//! Raft's library keeps the same in memory. What is stored is computed here, by the entry that changes it and nothing
-//! else, so that it is in the batch of that entry on every member alike; the library is told of the change afterwards and
-//! must come to the same (assert in `node::drive`; `libraries_agree` in `node::core` walks through random changes).
+//! The stored value is derived only from the entry that changes it, so every member writes the same value in that
+//! entry's batch. raft-rs keeps a copy in memory, receives the change afterwards and must reach the same result
+//! (asserted in `node::drive`; `libraries_agree` in `node::core` tests random changes).
 //!
-//! The bytes are those of raft-rs's `ConfState`, in the one form that this file writes: each list sorted, unpacked.
+//! The encoding is raft-rs's `ConfState`, always written with sorted, unpacked lists.
 
 use std::collections::BTreeSet;
 
@@ -13,50 +13,50 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode
 
 use crate::types::MemberId;
 
-/// See the top of this file.
+/// A Raft membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     voters: BTreeSet<MemberId>,
     learners: BTreeSet<MemberId>,
-    /// Voters of the configuration that is being left. While there are any, both majorities are needed.
+    /// Voters of the old configuration. While there are any, both majorities are required.
     outgoing: BTreeSet<MemberId>,
-    /// Of the outgoing voters, those that stay as learners. Nothing here makes any; raft's format has them.
+    /// Outgoing voters that stay as learners. Part of Raft's format, but never produced here.
     staying: BTreeSet<MemberId>,
-    /// The leader leaves the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     auto_leave: bool,
 }
 
 /// One step from a configuration to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A new member with a vote, or a learner that gets one.
+    /// Adds a voter or promotes a learner.
     Voter(MemberId),
-    /// A new member without a vote.
+    /// Adds a learner.
     Learner(MemberId),
     Remove(MemberId),
-    /// A learner gets a vote and a voter loses its own, through a joint configuration that the leader leaves by itself.
+    /// Promotes a learner and removes a voter, through a joint configuration that the leader leaves automatically.
     Replace {
         old: MemberId,
         new: MemberId,
     },
-    /// Out of the joint configuration.
+    /// Leaves the joint configuration.
     Leave,
 }
 
 impl Configuration {
-    /// Of a new cluster.
+    /// Creates the configuration of a new cluster.
     #[must_use]
     pub fn of_voters(voters: &[MemberId]) -> Self {
         Self { voters: voters.iter().copied().collect(), ..Self::default() }
     }
 
-    /// Both majorities are needed.
+    /// Returns whether both the old and the new majority are required.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Those that vote in the configuration that stays.
+    /// Returns the voters of the incoming configuration.
     #[must_use]
     pub fn voters(&self) -> &BTreeSet<MemberId> {
         &self.voters
@@ -67,20 +67,20 @@ impl Configuration {
         &self.learners
     }
 
-    /// Those that vote until the joint configuration is left.
+    /// Returns the old voters of a joint configuration.
     #[must_use]
     pub fn outgoing(&self) -> &BTreeSet<MemberId> {
         &self.outgoing
     }
 
-    /// Everybody that takes part in whatever way.
+    /// Returns all voters, learners and outgoing voters.
     #[must_use]
     pub fn members(&self) -> BTreeSet<MemberId> {
         [&self.voters, &self.learners, &self.outgoing].into_iter().flatten().copied().collect()
     }
 
-    /// The configuration after the change; None if it leads nowhere: somebody is already there or is not, nobody would
-    /// vote any more, or a joint configuration has to be left first.
+    /// Returns the configuration after `change`, or `None` if the change is invalid: the member already exists or is
+    /// missing, no voter would remain, or a joint configuration must be left first.
     #[must_use]
     pub fn after(&self, change: Change) -> Option<Self> {
         let mut next = self.clone();
@@ -130,7 +130,7 @@ impl Configuration {
         out.freeze()
     }
 
-    /// None: the bytes are no ConfState.
+    /// Returns `None` if the bytes are not a valid `ConfState`.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut read = Self::default();

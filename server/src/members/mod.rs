@@ -1,25 +1,23 @@
-//! Who belongs to the cluster: the replicated table of members, and how ids come about.
+//! Maintains the replicated membership table and derives member and cluster IDs.
 //!
-//! A member is known by its id from the moment its peer URLs are known; its name and its client URLs follow when it has
-//! started and publishes them through the log. Until then they are empty, and clients see a member that has not started.
+//! A member is added with its peer URLs under a new ID ([`added_id`]). Its process asks the cluster for the ID of those
+//! URLs and claims it for its data directory ([`Joined`]) before it runs Raft. It then publishes its name and client
+//! URLs through the log. Until then both are empty, and clients see the member as unstarted.
 //!
-//! *Invariants*
-//! - Ids are etcd's, bit for bit (`ids_are_etcds`, values taken from a running etcd 3.7.1): a client compares the ids of
-//!   headers, and a cluster described by the same flags must have the same ids.
-//! - A stored member reads back as it was written, and the bytes never change meaning (`golden`).
-//! - The table is changed by apply alone, in the batch of the entry that changes it.
-//! - An id that left never comes back: it stays in the table as removed (`a_removed_id_stays`).
-//! - A member that was added at run time is joined by one data folder, the first that asks; whoever comes later with
-//!   another one is refused for ever (`state` script `members`).
+//! The initial members are also stored ([`founders`]). They appear in no log entry, and a member that replays the whole
+//! log must start from them.
 //!
-//! *Life of a member.* It is added under an id that nobody had ([`added_id`]), without a name. Its process asks a member
-//! of the cluster which id its peer URLs have and claims it for its data folder ([`Joined`]); only then may its raft
-//! run. It publishes its name. A learner is promoted, a member is removed and its id kept as such.
+//! Requests and authorization are in `state` and `api`, connections in `peer`, and raft-rs in `node`.
 //!
-//! *What a cluster began with* is kept too ([`founders`]): the first members are in no log entry, and whoever has the
-//! whole log must begin where they began.
+//! # Invariants
 //!
-//! *Not here*: who asks and who may (`state`, `api`), connections (`peer`), raft's library (`node`).
+//! - IDs equal etcd's (`ids_are_etcds`, with values from etcd 3.7.1). Clients compare the IDs in headers, so the same
+//!   flags must give the same IDs.
+//! - A stored member reads back as written, and the encoding is stable (`golden`).
+//! - Only apply modifies the table, in the batch of the entry that changes it.
+//! - A removed ID is never reused: it stays in the table, marked as removed (`a_removed_id_stays`).
+//! - A member added at run time is bound to the first data directory that claims it. Any other is permanently rejected
+//!   (`state` script `members`).
 
 mod configuration;
 mod rules;
@@ -47,33 +45,33 @@ pub struct Member {
     pub joined: Joined,
 }
 
-/// Which data folder a member runs on, as far as the cluster decides it.
+/// The data directory to which the cluster has bound a member, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Joined {
-    /// One of the first members: they knew each other before there was a table.
+    /// An initial member, known to the others before the table existed.
     #[default]
     Founder,
-    /// It was added, and nobody has come under its id yet.
+    /// Added, but its ID has not been claimed yet.
     Awaited,
-    /// By the folder with this incarnation.
+    /// Claimed by the data directory with this incarnation.
     As(u64),
 }
 
 impl Member {
-    /// One of the first members, before it has started.
+    /// Creates an initial member that has not started.
     #[must_use]
     pub fn founder(id: MemberId, peer_urls: Vec<String>) -> Self {
         let (name, client_urls) = (String::new(), Vec::new());
         Self { id, name, peer_urls, client_urls, learner: false, joined: Joined::Founder }
     }
 
-    /// Where the others reach it.
+    /// Returns the member's ID and peer URLs.
     #[must_use]
     pub fn address(&self) -> (MemberId, Vec<String>) {
         (self.id, self.peer_urls.clone())
     }
 
-    /// As etcd sees it: it has published its name.
+    /// Returns whether the member has published its name, which is etcd's definition of started.
     #[must_use]
     pub fn has_started(&self) -> bool {
         !self.name.is_empty()
@@ -93,8 +91,8 @@ pub fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     MemberId(first_eight(hash))
 }
 
-/// The id of a member that is added at run time: as [`member_id`] without a token, with the time of the request behind
-/// the URLs, so that the same URLs get another id each time.
+/// Returns the ID of a member added at run time. Like [`member_id`] with the request time as the token, so that the
+/// same URLs get a different ID each time.
 #[must_use]
 pub fn added_id(peer_urls: &[String], unix_seconds: i64) -> MemberId {
     member_id(peer_urls, &unix_seconds.to_string())

@@ -1,8 +1,7 @@
-//! What etcd calls strict reconfiguration: a change is refused when too few of the voters that there would be have
-//! started, because the cluster could then stand still until somebody starts. Started means that a name was published.
+//! Implements etcd's strict reconfiguration check.
 //!
-//! The API asks before it proposes, and the entry is judged again when it is applied, because two operators may ask at
-//! the same time.
+//! A change is rejected if too few of the resulting voters have started (published a name), because the cluster could
+//! then stall. The API checks before proposing, and apply checks again because requests may be concurrent.
 
 use super::Member;
 use crate::types::MemberId;
@@ -15,15 +14,15 @@ fn enough(started: usize, voters: usize) -> bool {
     started > voters / 2
 }
 
-/// Whether one voter more, which has not started, may come. One that stands alone may always get a second: that is how
-/// a cluster begins to grow.
+/// Returns whether an unstarted voter may be added. A sole voter may always add a second, or the cluster could not
+/// grow.
 #[must_use]
 pub fn may_add_voter(members: &[Member]) -> bool {
     let (count, started) = (voters(members).count(), voters(members).filter(|member| member.has_started()).count());
     (started == 1 && count == 1) || enough(started, count + 1)
 }
 
-/// Whether the cluster can do without this voter.
+/// Returns whether a majority of the remaining voters has started.
 #[must_use]
 pub fn may_remove_voter(members: &[Member], id: MemberId) -> bool {
     let others = || voters(members).filter(|member| member.id != id);
@@ -37,7 +36,7 @@ pub fn may_promote(members: &[Member]) -> bool {
     enough(started + 1, count + 1)
 }
 
-/// Whether somebody else is reached at one of these URLs.
+/// Returns whether a member other than `but` uses one of these URLs.
 #[must_use]
 pub fn is_taken(members: &[Member], but: MemberId, peer_urls: &[String]) -> bool {
     members

@@ -1,11 +1,10 @@
-//! The table: member id to what is known of the member.
+//! Stores the member records, keyed by ID.
 //!
-//! Value, version 1: flags (bit 0: learner, bit 1: removed, bit 2: added and awaited, bit 3: added and joined). Behind
-//! the flags of a removed one stands nothing; of others name, peer URLs and client URLs, and of one that was added and
-//! has joined eight bytes, big-endian, of its folder's incarnation. A string is its length and its bytes, a list is its
-//! length and its strings; lengths are varints.
+//! A value (version 1) starts with flags (bit 0: learner, bit 1: removed, bit 2: added but not joined, bit 3: added and
+//! joined). For a removed member nothing follows. Otherwise the name, peer URLs and client URLs follow, and with bit 3
+//! the data directory's incarnation (8 bytes, big-endian). Strings and lists have a varint length prefix.
 //!
-//! The founders, version 1: their number, then for each its id in eight bytes, big-endian, and its peer URLs.
+//! The initial members (version 1) are stored as a count, then each member's ID (8 bytes, big-endian) and peer URLs.
 
 use std::collections::BTreeSet;
 
@@ -25,10 +24,10 @@ const REMOVED: u8 = 2;
 const AWAITED: u8 = 4;
 const JOINED: u8 = 8;
 
-/// One of the first members: its id and peer URLs.
+/// The ID and peer URLs of an initial member.
 pub type Founder = (MemberId, Vec<String>);
 
-/// What lies under an id.
+/// The record stored for an ID.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stored {
     Member(Member),
@@ -39,7 +38,7 @@ pub fn put(batch: &mut Batch, member: &Member) {
     batch.put(&Key::Member(member.id), encode(member));
 }
 
-/// The id is nobody's any more, for ever.
+/// Marks the ID as permanently removed.
 pub fn remove(batch: &mut Batch, id: MemberId) {
     batch.put(&Key::Member(id), Bytes::from_static(&[VERSION, REMOVED]));
 }
@@ -52,7 +51,7 @@ pub fn get(read: &impl Read, id: MemberId) -> Option<Member> {
     }
 }
 
-/// Whether it was a member once.
+/// Returns whether the ID belongs to a removed member.
 #[must_use]
 pub fn is_removed(read: &impl Read, id: MemberId) -> bool {
     read.get(&Key::Member(id)).is_some_and(|value| read_value(id, &value) == Stored::Removed)
@@ -70,7 +69,7 @@ pub fn all(read: &impl Read) -> Vec<Member> {
     found
 }
 
-/// All that were members.
+/// Returns the IDs of all removed members.
 #[must_use]
 pub fn removed(read: &impl Read) -> BTreeSet<MemberId> {
     let mut found = BTreeSet::new();
@@ -99,7 +98,7 @@ fn read_value(id: MemberId, value: &[u8]) -> Stored {
     })
 }
 
-/// What the cluster began with.
+/// Stores the cluster's initial members.
 pub fn put_founders(batch: &mut Batch, founders: &[Founder]) {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
@@ -111,7 +110,7 @@ pub fn put_founders(batch: &mut Batch, founders: &[Founder]) {
     batch.put(&Key::Meta(MetaKey::Founders), out.freeze());
 }
 
-/// What the cluster began with; nothing in a store that never was a cluster's.
+/// Returns the initial members. Empty if the store never belonged to a cluster.
 #[must_use]
 pub fn founders(read: &impl Read) -> Vec<Founder> {
     let Some(value) = read.get(&Key::Meta(MetaKey::Founders)) else { return Vec::new() };
@@ -124,7 +123,7 @@ pub(super) fn decode_founders(mut value: &[u8]) -> Option<Vec<Founder>> {
         return None;
     }
     let len = decode_varint(&mut value).ok()?;
-    // As for lists of strings: this ends with the value, whatever the number says.
+    // As in `take_list`, decoding stops at the end of the value even if the count is corrupt.
     let founder = |value: &mut &[u8]| Some((MemberId(value.try_get_u64().ok()?), take_list(value)?));
     let founders = (0..len).map(|_| founder(&mut value)).collect::<Option<_>>()?;
     value.is_empty().then_some(founders)
@@ -188,6 +187,7 @@ fn take_string(value: &mut &[u8]) -> Option<String> {
 
 fn take_list(value: &mut &[u8]) -> Option<Vec<String>> {
     let len = decode_varint(value).ok()?;
-    // No room is set aside by a length that may be rot: each string takes at least a byte, so this ends with the value.
+    // Do not preallocate, since the length may be corrupt. Each string consumes at least a byte, so the value's size
+    // bounds the loop.
     (0..len).map(|_| take_string(value)).collect()
 }

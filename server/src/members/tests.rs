@@ -58,7 +58,7 @@ fn golden() {
     assert_eq!(first, Some(vec![(MemberId(0x0102), urls(&["http://p:1"])), (MemberId(5), Vec::new())]));
 }
 
-/// Whatever stands on the disk, reading it gives a member or nothing, and never memory by a length that is rot.
+/// Decoding arbitrary bytes returns a member or `None`, and never allocates based on a corrupt length.
 #[test]
 fn rot_is_seen() {
     let bytes = table::encode(&example());
@@ -85,8 +85,8 @@ fn table_lists_by_id() {
     assert_eq!(get(&engine.view(), MemberId(7)), None);
 }
 
-/// The value that `etcdctl member add` of etcd 3.7.1 answered at that second is made by the same rule; `etcdctl` in the
-/// test crate compares with a running one.
+/// etcd 3.7.1 derives the ID for `etcdctl member add` by the same rule. `etcdctl` in the test crate compares with a
+/// running etcd.
 #[test]
 fn an_added_id_depends_on_the_second() {
     let peer = urls(&["http://127.0.0.1:39280"]);
@@ -114,7 +114,7 @@ fn voter(id: u64, started: bool) -> Member {
     Member { name, ..Member::founder(MemberId(id), urls(&[&format!("http://m{id}:1")])) }
 }
 
-/// The table of etcd's `IsReadyTo…`, by hand.
+/// Expected results of etcd's `IsReadyTo…` functions.
 #[test]
 fn strict_rules_are_etcds() {
     let all =

@@ -1,24 +1,24 @@
-//! What became of the lines of the audit log.
+//! Counts written and dropped audit log lines.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Why a line is missing in the audit log.
+/// Why an audit log line was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Missing {
-    /// There were too many of its kind.
+    /// Its kind exceeded the rate limit.
     Rate,
-    /// The output takes them too slowly.
+    /// The output is too slow.
     Queue,
-    /// The output refused it.
+    /// Writing to the output failed.
     Write,
 }
 
 impl Missing {
-    /// All of them, in the order of their numbers, with the words for them in the log and in labels.
+    /// All variants in discriminant order, with their names in logs and labels.
     pub const ALL: [(Self, &str); 3] = [(Self::Rate, "rate"), (Self::Queue, "queue"), (Self::Write, "write")];
 }
 
-/// Any thread may count: one line in the log costs far more.
+/// Counters shared by all threads. Updating one costs far less than writing a line.
 #[derive(Debug, Default)]
 pub struct Audited {
     written: AtomicU64,

@@ -5,13 +5,14 @@ use std::time::Duration;
 use super::{Counter, Durations};
 use crate::error::Code;
 
-/// gRPC's codes, 0 to 16.
+/// Number of gRPC status codes (0 to 16).
 const CODES: usize = 17;
 
-/// Upper bounds of the buckets of calls' times, in milliseconds: client_golang's usual ones, which go-grpc-prometheus has.
+/// Upper bounds of the call duration buckets, in milliseconds. These are client_golang's defaults, as in
+/// go-grpc-prometheus.
 pub const HANDLING_MS: [f64; 11] = [5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1_000.0, 2_500.0, 5_000.0, 10_000.0];
 
-/// How long calls of one method took.
+/// Histogram of one method's call durations.
 #[derive(Debug, Default)]
 struct Times {
     buckets: [Counter; HANDLING_MS.len() + 1],
@@ -29,7 +30,7 @@ pub struct MethodCounts {
     pub durations: [Durations<1_000, 14>; 2],
 }
 
-/// One runtime's counts of calls. Methods go by their number.
+/// One runtime's call counters, indexed by method number.
 #[derive(Debug, Default)]
 pub struct Calls {
     pub methods: Vec<MethodCounts>,
@@ -47,7 +48,7 @@ pub struct Calls {
     handled: Vec<[Counter; CODES]>,
     received_bytes: Counter,
     sent_bytes: Counter,
-    /// By method; empty unless somebody wants them.
+    /// Indexed by method. Empty unless histograms are enabled.
     times: Vec<Times>,
     slow: Duration,
 }
@@ -64,14 +65,14 @@ impl Calls {
         }
     }
 
-    /// Calls that take longer than `slow` are worth a warning; with `histograms` the time of all is counted.
+    /// Sets the threshold for slow-call warnings, and whether durations are recorded in histograms.
     #[must_use]
     pub fn timed(self, slow: Duration, histograms: bool) -> Self {
         let methods = if histograms { self.started.len() } else { 0 };
         Self { times: (0..methods).map(|_| Times::default()).collect(), slow, ..self }
     }
 
-    /// Whether a call that took so long is slow. Only the thread of the runtime that owns these counts may call it.
+    /// Records a call's duration and returns whether it was slow. Call only from the owning runtime's thread.
     pub fn took(&self, method: usize, time: Duration) -> bool {
         if let Some(times) = self.times.get(method) {
             let bucket = HANDLING_MS.iter().position(|bound| time.as_secs_f64() * 1e3 <= *bound);
@@ -81,8 +82,8 @@ impl Calls {
         time > self.slow
     }
 
-    /// The counts in each bucket of [`HANDLING_MS`], what is above all, and the sum of the times in microseconds; nothing
-    /// if they are not counted.
+    /// Returns the counts for each bucket of [`HANDLING_MS`] and the overflow bucket, and the total in microseconds.
+    /// Returns `None` if histograms are disabled.
     #[must_use]
     pub fn read_times(&self, method: usize) -> Option<([u64; HANDLING_MS.len() + 1], u64)> {
         let times = self.times.get(method)?;

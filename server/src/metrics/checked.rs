@@ -1,4 +1,4 @@
-//! Health checks that this member makes as leader.
+//! Counts the health checks that this member runs as leader.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -9,7 +9,7 @@ pub struct Checked {
     failed: AtomicU64,
 }
 
-/// A check that is made again and again, until this is dropped.
+/// Counts a periodic check as running until dropped.
 #[derive(Debug)]
 pub struct Counted<'c>(&'c Checked);
 
@@ -29,7 +29,7 @@ impl Checked {
         if well { &self.passed } else { &self.failed }.fetch_add(1, Relaxed);
     }
 
-    /// How many are made again and again; how many passed, and failed.
+    /// Returns the numbers of running, passed and failed checks.
     #[must_use]
     pub fn read(&self) -> [u64; 3] {
         [&self.running, &self.passed, &self.failed].map(|count| count.load(Relaxed))

@@ -1,16 +1,15 @@
-//! Numbers for Prometheus, under etcd's names, so that etcd's dashboards and alerts work unchanged.
+//! Provides Prometheus metrics under etcd's names, so that etcd's dashboards and alerts work unchanged.
 //!
-//! Counting must cost nothing where it happens: each runtime counts its calls in a [`Calls`] of its own, by plain adds
-//! that no other thread contends for; the sums are made when somebody scrapes.
+//! To keep counting cheap, each runtime updates its own [`Calls`] without contention, and a scrape sums them.
+//! `http::metrics` defines the exported metrics. Tracing is separate.
 //!
-//! *Invariants*
-//! - A counter has one writer, so an add is a load and a store and loses nothing ([`Counter`]); only what
-//!   is rare, as a line of the audit log, is counted by whichever thread.
-//! - What is written can be read by Prometheus: one HELP and one TYPE per family, samples right after them
+//! # Invariants
+//!
+//! - A [`Counter`] has one writer, so an add is a load and a store and loses no update. Only rare events, such as audit
+//!   log lines, are counted from any thread.
+//! - The output is valid Prometheus text: one HELP and one TYPE per family, followed by its samples
 //!   (`tests::text_format`).
 //! - Label values come from fixed sets, so the number of series is bounded.
-//!
-//! *Not here*: which numbers there are (`http::metrics`); tracing.
 
 mod audit;
 mod calls;

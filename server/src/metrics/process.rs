@@ -1,10 +1,10 @@
-//! What the system says about this process, under client_golang's names.
+//! Process metrics from the operating system, under client_golang's names.
 
 use std::fs;
 
 use super::{Kind, Text};
 
-/// Writes the `process_*` families, and etcd's `os_fd_*`. What cannot be read is left out.
+/// Writes the `process_*` families and etcd's `os_fd_*`. Omits values that cannot be read.
 pub fn process(text: &mut Text) {
     let ticks = rustix::param::clock_ticks_per_second();
     let page = rustix::param::page_size();
@@ -43,7 +43,7 @@ pub fn process(text: &mut Text) {
     }
 }
 
-/// The fields of `/proc/self/stat` that are shown, see proc_pid_stat(5).
+/// The exported fields of `/proc/self/stat`. See proc_pid_stat(5).
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Stat {
     pub(super) user_ticks: u64,

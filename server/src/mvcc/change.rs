@@ -1,4 +1,4 @@
-//! Changes: puts and deletes of one revision, with all that reads of the past and watchers will want to know of them.
+//! Writes the puts and deletes of one revision, with the data needed by historical reads and watchers.
 
 use std::ops::ControlFlow;
 
@@ -15,11 +15,11 @@ use crate::{
     types::{LeaseId, Revision, Sub},
 };
 
-/// What one call of [`Changes::delete`] takes at most, in bytes of what it deletes (one key more may pass it). With
-/// their copies in `log` that makes a batch of about twice as much, well below the 16 MiB at which `state` writes.
+/// Maximum bytes deleted by one call of [`Changes::delete`]; the last key may exceed it. With the copies in `log`, the
+/// batch is about twice this size, well below the 16 MiB at which `state` writes it.
 const DELETE_BYTES: usize = 1 << 20;
 
-/// What a deleted key is counted as beside its own bytes, so that a million tiny keys are not one piece.
+/// Extra bytes charged per deleted key, so that a million tiny keys do not form one chunk.
 const DELETE_OVERHEAD: usize = 128;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Kind {
     Delete,
 }
 
-/// One change of one key, with what it replaced. Of a delete, `kv` holds only key and mod revision.
+/// A change to one key, with the version it replaced. For a delete, `kv` holds only the key and mod revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub kind: Kind,
@@ -37,24 +37,24 @@ pub struct Change {
     pub prev: Option<KeyValue>,
 }
 
-/// What a piece of a deletion did.
+/// The result of one chunk of a deletion.
 #[derive(Debug, Default)]
 pub struct Deleted {
-    /// What was deleted, ascending by key.
+    /// The deleted key-values, in key order.
     pub kvs: Vec<KeyValue>,
-    /// What is left of the range: delete that next. None: nothing is.
+    /// The remainder of the range to delete next, if any.
     pub rest: Option<KeyRange>,
 }
 
 /// The changes of one revision, written into a batch as they are made.
 ///
-/// A revision too big for one batch is made in pieces: when the batch is big enough, [`Changes::made`] is remembered with
-/// what else is needed to go on, the batch is written, and a new `Changes` over the next batch goes on from there; a wide
-/// deletion goes on with the `rest` that its last piece left. After a crash between two pieces the same entry is applied
-/// again from what was remembered: a deletion that was half done is asked for whole, and finds only what is left of it.
+/// A revision too large for one batch is written in chunks. The caller stores [`Changes::made`] in a resume point,
+/// writes the batch, and continues with a new `Changes`. A large deletion continues with the last chunk's `rest`. After
+/// a crash between chunks, the entry is reapplied from the resume point: a partial deletion is requested in full and
+/// finds only the remaining keys.
 ///
-/// etcd lets a few transactions change a key twice, so a key may be changed more than once here. Replies then see what
-/// the change itself replaced, and watchers what the revision did.
+/// As in etcd, some transactions may change a key more than once. Responses then show the immediately preceding
+/// version, and watchers see the version from before the revision.
 pub struct Changes<'b> {
     batch: &'b mut Batch,
     revision: Revision,
@@ -64,37 +64,37 @@ pub struct Changes<'b> {
 }
 
 impl<'b> Changes<'b> {
-    /// `revision`: the one these changes make (current + 1). `from`: the first free sub (0, or what `made` said when an
-    /// earlier piece was written).
+    /// Starts or resumes `revision` (current + 1). `from` is the first free sub-revision: 0, or the previous chunk's
+    /// `made`.
     pub fn new(batch: &'b mut Batch, revision: Revision, from: Sub) -> Self {
         Self { batch, revision, next: from, told: true, changes: Vec::new() }
     }
 
-    /// Whether [`Changes::take`] is to have anything: what nobody watches need not be gathered.
+    /// Sets whether changes are collected for [`Changes::take`]. Only watchers need them.
     #[must_use]
     pub fn told(self, told: bool) -> Self {
         Self { told, ..self }
     }
 
-    /// Reads see all that was changed so far.
+    /// Returns the batch, whose reads see all changes so far.
     #[must_use]
     pub fn batch(&self) -> &Batch {
         self.batch
     }
 
-    /// Changes so far (also those of earlier pieces).
+    /// Returns the number of changes so far, including earlier chunks.
     #[must_use]
     pub fn made(&self) -> Sub {
         self.next
     }
 
-    /// What this value changed, in order of sub; nothing if nobody is told.
+    /// Returns this chunk's changes in sub-revision order. Empty if collection is disabled.
     #[must_use]
     pub fn take(self) -> Vec<Change> {
         self.changes
     }
 
-    /// Returns what the key held just before.
+    /// Puts a key and returns its previous version.
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         let holder = self.batch.get(&Key::Cur(key));
         let before = holder.as_ref().map(|bytes| Stored::decode(bytes));
@@ -128,7 +128,7 @@ impl<'b> Changes<'b> {
         prev
     }
 
-    /// Deletes the keys of the range that exist, or as many of them as make a piece.
+    /// Deletes the keys in the range, up to one chunk.
     pub fn delete(&mut self, range: &KeyRange) -> Deleted {
         self.delete_parts(range, std::iter::once(range.clone()))
     }
@@ -148,9 +148,9 @@ impl<'b> Changes<'b> {
         Deleted { kvs, rest }
     }
 
-    /// Deletes these keys in their order, or as many of them as make a piece. All of them exist, and none is named twice.
+    /// Deletes `keys` in order, up to one chunk. The keys must exist and be distinct.
     ///
-    /// Together, because to find where a key is counted costs as much as to delete it.
+    /// They are batched because finding a key's count bucket costs as much as deleting the key.
     pub fn delete_each(&mut self, keys: &[&Bytes]) -> Vec<KeyValue> {
         let held = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
         let (mut kvs, mut bytes) = (Vec::with_capacity(held.len()), 0);
@@ -158,7 +158,7 @@ impl<'b> Changes<'b> {
             let holder = holder.expect("a key that is to be deleted exists");
             bytes += key.len() + holder.len() + DELETE_OVERHEAD;
             kvs.push(self.delete_one(Bytes::clone(key), &holder));
-            // No later than where the read ended, so a piece is the same on all members.
+            // This stops no later than the read did, so chunks are the same on all members.
             if bytes >= DELETE_BYTES {
                 break;
             }
@@ -169,7 +169,7 @@ impl<'b> Changes<'b> {
         kvs
     }
 
-    /// The next keys of the range with what they hold, and what of the range lies behind them.
+    /// Returns the next chunk of keys and values, and the remainder of the range.
     fn piece(
         &self,
         range: &KeyRange,
@@ -213,9 +213,10 @@ impl<'b> Changes<'b> {
         sub
     }
 
-    /// Notes a change for watchers. They are told what was there before the revision, which differs from what was there
-    /// just before if the revision changed the key already; of a key that the revision created they are told nothing,
-    /// though it may have deleted it first.
+    /// Records a change for watchers.
+    ///
+    /// Watchers see the version from before the revision, even if the revision already changed the key. A key created
+    /// in this revision has no previous version, even if the revision deleted it first.
     fn tell(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
         let prev = match just_before {
             Some(_) if kv.create_revision == self.revision.0 => None,
@@ -225,7 +226,7 @@ impl<'b> Changes<'b> {
         self.changes.push(Change { kind, sub, kv, prev });
     }
 
-    /// What a key that this revision changed was before it.
+    /// Returns the version that a changed key had before this revision.
     fn before_revision(&self, key: &Bytes) -> Option<KeyValue> {
         let mut found = None;
         let last = Revision(self.revision.0 - 1);
@@ -238,7 +239,7 @@ impl<'b> Changes<'b> {
     }
 }
 
-/// Writes a change, and where to find what it superseded, if that is to be found from there.
+/// Writes a change to `log` and, if it is indexed, to `idx`.
 pub(super) fn log(batch: &mut Batch, (revision, sub): Place, record: Record<'_>) {
     batch.put(&Key::Log { revision, sub }, record.encode());
     if past::is_indexed(&record) {

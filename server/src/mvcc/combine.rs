@@ -1,13 +1,13 @@
-//! The CRC of two strings from the CRCs of each.
+//! Computes the CRC of two concatenated strings from their individual CRCs.
 //!
-//! A CRC is a remainder of polynomials over GF(2): appending n bytes multiplies what was before by x^8n. The crate that
-//! computes CRCs has this too, by squaring matrices: 5 µs a record, ten times what the rest of hashing one costs.
+//! A CRC is a polynomial remainder over GF(2), so appending n bytes multiplies the prefix by x^8n. The `crc32c` crate
+//! does this by squaring matrices, which takes 5 µs per record, ten times the rest of the hashing.
 
 /// The Castagnoli polynomial without its highest term. Like all polynomials here with the bits reversed: x^0 is the top
 /// bit.
 const CASTAGNOLI: u32 = 0x82f6_3b78;
 
-/// x^(8·2^i) for each i: what 2^i bytes multiply with.
+/// x^(8·2^i) for each i: the multiplier for appending 2^i bytes.
 const POWERS: [u32; 32] = {
     let mut powers = [1 << (31 - 8); 32];
     let mut i = 1;
@@ -31,7 +31,7 @@ const fn times(mut a: u32, mut b: u32) -> u32 {
     product
 }
 
-/// CRC32-Castagnoli of two strings, one after the other.
+/// Returns the CRC32-Castagnoli of the concatenation of two strings.
 pub(super) fn combine(first: u32, second: u32, second_len: u32) -> u32 {
     let mut shifted = first;
     for (i, power) in POWERS.iter().enumerate() {

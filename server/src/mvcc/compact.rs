@@ -1,9 +1,11 @@
-//! Compaction: history below a revision is no longer told. That is one number in the position: reads compare with it, so
-//! it holds the moment it is applied; what lies below is taken away behind its back (`Engine::drop_history`).
+//! Compaction, which makes history below a revision unreadable.
 //!
-//! The changes of the compacted revision itself stay, for a watch that starts there; what they replaced is consulted by no
-//! read any more, and is taken off them in the entry of the compaction. Otherwise who deletes everything in one revision
-//! and compacts there would keep all of it until the next compaction.
+//! Reads compare against the compacted revision in the position, so compaction takes effect as soon as it is applied.
+//! Older history is deleted in the background (`Engine::drop_history`).
+//!
+//! The changes of the compacted revision itself remain, for watches that start there. The versions they replaced are no
+//! longer readable and are stripped when the compaction is applied. Otherwise, deleting everything in one revision and
+//! compacting there would free nothing until the next compaction.
 
 use bytes::Bytes;
 
@@ -17,12 +19,12 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// Changes that are gathered before they are written.
+/// Maximum number of changes processed per step.
 const STEP_CHANGES: usize = 1_000;
 const STEP_BYTES: usize = 1 << 20;
 
-/// Where the key space stands after a compaction at `revision`. Its order of checks is etcd's, and so is that a store
-/// which was never compacted accepts even 0, once.
+/// Returns the position after a compaction at `revision`. Follows etcd in the order of checks, and in accepting 0 once
+/// if the store was never compacted.
 pub fn compact(at: Position, revision: Revision) -> Result<Position, Error> {
     if revision <= at.compacted {
         return Err(Error::Compacted);
@@ -33,8 +35,8 @@ pub fn compact(at: Position, revision: Revision) -> Result<Position, Error> {
     Ok(Position { compacted: revision, ..at })
 }
 
-/// Takes what they replaced off some changes of the compacted revision, from `first` on. Returns where to go on. Doing it
-/// again changes nothing.
+/// Strips the replaced versions from a batch of the compacted revision's changes, starting at `first`. Returns where to
+/// resume. Idempotent.
 pub fn forget_replaced(batch: &mut Batch, compacted: Revision, first: Sub) -> Option<Sub> {
     let bound = |revision, sub| Key::Log { revision, sub }.encode();
     let mut bare: Vec<(Sub, Bytes)> = Vec::new();

@@ -1,15 +1,13 @@
-//! How many keys there are, without walking them.
+//! Maintains an index for counting keys without scanning them.
 //!
-//! The key space is cut into pieces, and `count` holds how many keys each has now, under where it ends. Pieces join
-//! without gap. The last ends behind all keys; each other ends right behind a key that existed when the two were cut apart
-//! (that key and a zero byte: the smallest that is greater), so that its left neighbour is found by the greatest end at or
-//! below that key.
+//! The key space is split into contiguous buckets (`Piece`), and `count` maps each bucket's end to its number of keys.
+//! The last bucket ends after all keys. Every other bucket ends just after a key that existed at the split (that key
+//! plus a zero byte), so its left neighbour has the greatest end at or below that key.
 //!
-//! Under the end and not the start, because each creation and deletion looks its piece up, and pieces are overwritten all
-//! the time: the first entry at or above a key is found by going there, the last one at or below it by stepping over every
-//! version that is still in a memtable (measured: 10 µs a creation instead of 3).
+//! Buckets are keyed by their end because every create and delete looks one up, and they are overwritten constantly. A
+//! forward seek is direct, but a backward seek steps over every version in a memtable (10 µs per create instead of 3).
 //!
-//! Kept up to date in the batch that changes `cur`, so both always agree; the model test compares with a full walk.
+//! The index is updated in the same batch as `cur`, so they always agree. The model test compares it with a full scan.
 
 use super::{
     query::{KeyRange, Span},
@@ -17,18 +15,17 @@ use super::{
 };
 use crate::engine::{Batch, Cursor, Family, Key, Read};
 
-/// Above this a piece is cut at its middle: a walk of half a piece is about what a list of 500 keys costs, and a
-/// million keys are 2,000 pieces, which are added up in less than half a millisecond.
+/// A bucket with more keys is split in half. Scanning half a bucket costs about as much as listing 500 keys, and
+/// summing the 2,000 buckets of a million keys takes under 0.5 ms.
 const MOST: u64 = 1000;
-/// Neighbours with at most this many together become one. Below `MOST`, so that it takes a good number of creations
-/// until they are cut again.
+/// Maximum size of a merged bucket. Below `MOST`, so that it is not soon split again.
 const JOINED: u64 = 750;
-/// Only the last piece stays with so few keys.
+/// A bucket this small is merged or refilled, unless it is the last.
 const SMALL: u64 = 192;
 
 /// First byte of an end that is a key and a zero byte.
 const BEHIND_KEY: u8 = 0;
-/// The end behind all keys. Its last byte is zero like that of the others, so that what is just below it has a name.
+/// The end of the last bucket. Its last byte is zero like that of other ends, so dropping it gives the preceding key.
 const BEHIND_ALL: [u8; 2] = [1, 0];
 
 struct Piece {
@@ -47,12 +44,12 @@ impl Piece {
     }
 }
 
-/// Where a piece ends among the user's keys; None: behind them all.
+/// Returns a bucket's end as a user key, or `None` for the last bucket.
 fn user_end(end: &[u8]) -> Option<&[u8]> {
     end.strip_prefix(&[BEHIND_KEY])
 }
 
-/// The least end of a piece that holds `key`.
+/// Returns the smallest possible end of a bucket that contains `key`.
 fn end_behind(key: &[u8]) -> Vec<u8> {
     [&[BEHIND_KEY], key, &[0]].concat()
 }
@@ -72,7 +69,7 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
     };
     let mut pieces = read.scan(Family::Count, &end_behind(from), None);
     let mut start = from.to_vec();
-    // Of the piece that `from` lies in, all keys are asked for only if there are none below `from`.
+    // The bucket containing `from` is fully covered only if no key can sort below `from`.
     let mut starts_inside = from <= &[0][..];
     let mut total = 0;
     while pieces.valid() {
@@ -102,7 +99,7 @@ fn walk(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
     total
 }
 
-/// A key came into being; `cur` already has it.
+/// Counts a new key, which must already be in `cur`.
 pub(super) fn created(batch: &mut Batch, key: &[u8]) {
     let Some(mut piece) = find(batch, key) else {
         return put(batch, &BEHIND_ALL, 1);
@@ -118,7 +115,7 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
     put(batch, &piece.end, piece.keys - left_keys);
 }
 
-/// Keys, in ascending order, are no more; `cur` no longer has them.
+/// Subtracts deleted keys, which must be ascending and already removed from `cur`.
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
     let (mut rest, mut small) = (keys, Vec::new());
     while let Some(first) = rest.first() {
@@ -131,18 +128,18 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
         }
         rest = &rest[here..];
     }
-    // Only now do all pieces agree with `cur`.
+    // Only now do all buckets agree with `cur`.
     small.iter().for_each(|end| refill(batch, end));
 }
 
-/// A small piece joins the next one, or takes keys from it until both have as many. The last one stays as small as it is.
+/// Merges a small bucket into the next one, or balances the two. Leaves the last bucket unchanged.
 ///
-/// Never the one before it: keys mostly go in their order, so on the left lie the ends of all pieces that have gone, and the way back
-/// leads over every version of each (decisions 042 and 043).
+/// Never uses the previous bucket. Keys are usually deleted in order, so a backward seek would step over every version
+/// of every deleted bucket.
 fn refill(batch: &mut Batch, end: &[u8]) {
     let Some(right_start) = user_end(end) else { return };
     let (piece, right) = with_right(batch, end);
-    // The one before it has joined it meanwhile.
+    // The previous bucket has since been merged into it.
     if piece.keys > SMALL {
         return;
     }
@@ -160,7 +157,7 @@ fn put(batch: &mut Batch, end: &[u8], keys: u64) {
     batch.put(&Key::Count(end), encode_count(keys));
 }
 
-/// The piece that `key` belongs to. None only while nothing was ever written.
+/// Returns the bucket for `key`, or `None` if nothing was ever written.
 fn find(batch: &Batch, key: &[u8]) -> Option<Piece> {
     let (end, keys) = batch.first_from(Family::Count, &end_behind(key))?;
     Some(Piece { end, keys: decode_count(&keys) })
@@ -173,7 +170,7 @@ fn left_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
     Some(Piece { end, keys: decode_count(&keys) })
 }
 
-/// The piece that ends there, which is not the last, and the next one.
+/// Returns the bucket that ends at `end`, which must not be the last, and its successor.
 fn with_right(read: &impl Read, end: &[u8]) -> (Piece, Piece) {
     let mut pieces = read.scan(Family::Count, end, None);
     let piece = Piece::at(&pieces).filter(|piece| piece.end == end).expect("a piece that was found is there");

@@ -1,5 +1,7 @@
-//! The key space as etcd keeps it, one list by revision: the versions that were valid at the compacted revision and the
-//! deletions of that revision itself, then every change. [`retell`] makes the list, [`Adoption`] takes it in.
+//! Converts the key space to and from etcd's layout, a single list ordered by revision.
+//!
+//! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
+//! [`retell`] exports it, and [`Adoption`] imports it.
 
 use std::{collections::BinaryHeap, ops::ControlFlow};
 
@@ -17,22 +19,22 @@ use crate::{
     types::{LeaseId, Revision, Sub},
 };
 
-/// How [`retell`] goes.
+/// The order in which [`retell`] visits records.
 #[derive(Clone, Copy, Debug)]
 pub enum Order {
-    /// As is quickest.
+    /// The fastest order.
     Any,
-    /// Old versions lie by key: they are walked once for each `memory` bytes of their keys.
+    /// Revision order. Old versions are stored by key, so this takes one scan per `memory` bytes of keys.
     Revisions { memory: usize },
 }
 
 type Visit<'v> = dyn FnMut(Change) -> ControlFlow<()> + 'v;
-/// Of a deletion there is no version.
+/// The version is `None` for a deletion.
 type VisitOld<'v> = dyn FnMut(Place, &[u8], Option<Stored<'_>>) -> ControlFlow<()> + 'v;
-/// Where it stands, whether it is a deletion, and its key.
+/// A record's revision and sub-revision, deletion flag and key.
 type Named = (Place, bool, Box<[u8]>);
 
-/// Visits the list. No history that `at` has may be dropped meanwhile.
+/// Visits each record of the list. History readable at `at` must not be dropped meanwhile.
 pub fn retell(read: &impl Read, at: Position, order: Order, visit: &mut Visit<'_>) {
     let mut told = || {
         let flow = match order {
@@ -59,7 +61,7 @@ fn change((revision, sub): Place, key: &[u8], stored: Option<Stored<'_>>) -> Cha
     Change { kind, sub, kv, prev: None }
 }
 
-/// What the list has up to the compacted revision.
+/// Visits the records up to the compacted revision.
 fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<ControlFlow<()>, Vanished> {
     let mut flow = ControlFlow::Continue(());
     let moment = Moment::of(at, at.compacted).expect("the compacted revision can be read");
@@ -97,7 +99,7 @@ fn old_in_order(
     let weight = |key: &[u8]| size_of::<Named>() + key.len();
     let mut next = Some(((Revision(0), Sub(0)), false));
     while let Some(from) = next.take() {
-        // The latest is on top, and makes way for earlier ones; the next pass begins at the earliest that did.
+        // The max-heap evicts the latest records. The next pass starts at the earliest one evicted.
         let (mut earliest, mut held) = (BinaryHeap::<Named>::new(), 0);
         let _ = old(read, at, &mut |place, key, stored| {
             let rank = (place, stored.is_none());
@@ -121,11 +123,14 @@ fn old_in_order(
     Ok(ControlFlow::Continue(()))
 }
 
-/// Fills an empty key space from the list. Below the compacted revision it may have more than is needed, as etcd's has while
-/// it compacts; above, it has no gap, and deletes only what is there.
+/// Imports the list into an empty key space.
+///
+/// Below the compacted revision the list may have extra records, as etcd's does during compaction. Above it, the list
+/// must have no gaps and delete only existing keys.
 pub struct Adoption {
     compacted: Revision,
-    /// etcd keeps only some changes of the compacted revision, and `log` has no gaps: there they are numbered anew.
+    /// Next sub-revision of the compacted revision. Its changes are renumbered, because etcd keeps only some and `log`
+    /// allows no gaps.
     next: Sub,
 }
 
@@ -135,7 +140,7 @@ impl Adoption {
         Self { compacted, next: Sub(0) }
     }
 
-    /// The next of the list, with the revisions and the version that it has. Returns the lease that the key hung on before.
+    /// Imports the next record, keeping its revisions and version. Returns the key's previous lease.
     pub fn add(&mut self, batch: &mut Batch, Change { kind, sub, kv, .. }: &Change) -> LeaseId {
         let (key, revision, sub) = (&kv.key[..], Revision(kv.mod_revision), *sub);
         let (create, version, lease, value) =

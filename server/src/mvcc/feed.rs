@@ -1,4 +1,4 @@
-//! The change feed: what happened, in order, whole revisions at a time.
+//! Reads the change feed in order, in complete revisions.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -24,13 +24,13 @@ pub struct FeedChunk {
     pub next: Revision,
 }
 
-/// Reads changes from revision `from` on, at most about `max_bytes` but at least one whole revision, if there is one.
+/// Reads about `max_bytes` of changes starting at revision `from`, and at least one complete revision if any exists.
 ///
-/// `Err(Compacted)` if `from` is below the compacted revision. Changes of the compacted revision itself carry no prev,
-/// as etcd has no older version of their keys left.
+/// Returns `Err(Compacted)` if `from` is below the compacted revision. Changes of the compacted revision itself have no
+/// previous version, as in etcd.
 ///
-/// Like every read of the past it may come too late for history that a newer compaction let go, and then a gap is
-/// reported as `Err(Compacted)` too: use [`super::read_past`].
+/// A concurrent compaction may drop the history, and the resulting gap also returns `Err(Compacted)`. Call this through
+/// [`super::read_past`].
 pub fn feed(read: &impl Read, at: Position, from: Revision, max_bytes: usize) -> Result<FeedChunk, Error> {
     feed_within(read, at, from, max_bytes, usize::MAX)
 }
@@ -47,7 +47,7 @@ pub fn feed_within(
     if from < at.compacted {
         return Err(Error::Compacted);
     }
-    // Nothing ever changed in the first revision, nor in the one with which a cluster began that was made of a backup.
+    // The first revision has no changes, nor does the starting revision of a cluster restored from a backup.
     let mut first = from.max(Revision::FIRST.next());
     if first == at.compacted && !changed_anything(read, first) {
         first = first.next();
@@ -119,14 +119,14 @@ pub fn changes_of(
     if log.valid() || sub == from { Err(Error::Compacted) } else { Ok(None) }
 }
 
-/// Asked only of the compacted revision, of which a compaction keeps the changes: so it has none only if it never had any.
+/// Returns whether the compacted revision has changes. Compaction keeps them, so `false` means that it never had any.
 pub(super) fn changed_anything(read: &impl Read, revision: Revision) -> bool {
     let bound = |revision| Key::Log { revision, sub: Sub(0) }.encode();
     read.scan(Family::Log, &bound(revision), Some(&bound(revision.next()))).valid()
 }
 
-/// Of a key that one revision changed more than once, watchers are told each time what was there before the revision,
-/// except where it is created.
+/// For a key changed repeatedly in one revision, sets each `prev` to the version from before the revision, or to `None`
+/// for a creation.
 fn tell_what_was_before(changes: &mut [Change]) {
     let replaces_own =
         |change: &Change| change.prev.as_ref().is_some_and(|prev| prev.mod_revision == change.kv.mod_revision);
@@ -158,8 +158,9 @@ pub(super) fn change(revision: Revision, sub: Sub, holder: &Bytes, with_prev: bo
 /// Called with revision, sub and the encoded [`Record`].
 pub(super) type VisitChange<'v> = dyn FnMut(Revision, Sub, &[u8]) -> ControlFlow<()> + 'v;
 
-/// Visits all changes of the revisions `from..=to`, `from` above the first. Each of these revisions has changes, numbered
-/// without gap from 0, so that it is noticed if some are missing before the last that is there.
+/// Visits all changes of revisions `from..=to`, where `from` is above the first revision.
+///
+/// Each revision has changes numbered consecutively from 0, so any gap before its last remaining change is detected.
 pub(super) fn walk(
     read: &impl Read,
     from: Revision,

@@ -1,4 +1,4 @@
-//! Values of the key space: what can be read is written so that it reads the same.
+//! Checks that every decodable MVCC value survives a round trip.
 
 use super::value::{Record, Stored};
 

@@ -1,23 +1,20 @@
-//! HashKV as etcd defines it (etcd-v3.md 5.5; `server/storage/mvcc/{hash,kvstore,key_index}.go`), so that members of both
-//! kinds agree about the same history.
+//! Computes HashKV exactly as etcd does (etcd-v3.md 5.5; `server/storage/mvcc/{hash,kvstore,key_index}.go`).
 //!
-//! CRC32-Castagnoli over the name of etcd's bucket, then over each record in the order of revisions: its key in that
-//! bucket (revision, `_`, sub, and `t` on a deletion) and the marshalled `mvccpb.KeyValue` (of a deletion only the key).
-//! Which records at a revision Q, with everything up to C compacted:
+//! The hash is CRC32-Castagnoli over the name of etcd's bucket, then each record in revision order: its bucket key
+//! (revision, `_`, sub, and `t` for a deletion) and the marshalled `mvccpb.KeyValue` (only the key for a deletion). At
+//! revision Q with compacted revision C, the records are:
 //!
-//! - above C, up to Q: all changes;
-//! - up to C: the versions that are still valid at Q. If no key exists at Q at all, etcd's set of revisions to keep is
-//!   empty, which it takes for "keep everything", and so it hashes what its compaction has left: the versions that were
-//!   valid at C. Deletions at C itself are left out, as older releases do not keep them.
+//! - Above C, up to Q: all changes.
+//! - Up to C: the versions still valid at Q. If no key exists at Q, etcd treats its empty keep set as "keep everything"
+//!   and hashes the versions valid at C. Deletions at C are omitted, since older releases do not keep them.
 //!
-//! Changes above C are read in order from `log`. The versions up to C come in the order of keys and must be hashed in the
-//! order of revisions; since CRCs combine, a pass needs to hold only a revision, a CRC and a length for each, and takes no
-//! more than [`PASS`] of them: ten million keys are ten walks, not a gigabyte.
+//! Changes above C are read in order from `log`. Versions up to C are stored in key order but must be hashed in
+//! revision order. Since CRCs can be combined, a pass holds only a revision, CRC and length for each of at most
+//! [`PASS`] records. Ten million keys take ten scans instead of a gigabyte.
 //!
-//! etcd's compaction leaves what it has not reached yet in the hash, so its answers differ from ours (and from those of
-//! its other members) while a compaction runs. It also remembers the hashes that its last ten compactions computed, and
-//! answers with one of them when asked for exactly such a revision: that hash is what [`hash_kv`] says of the position
-//! *before* that compaction.
+//! During a compaction etcd also hashes records that it has not yet deleted, so its result differs from Conclave's and
+//! from its peers'. etcd also caches the hashes of its last ten compactions and returns them for exactly those
+//! revisions. Such a hash equals [`hash_kv`] at the position *before* that compaction.
 
 use std::{collections::BinaryHeap, ops::ControlFlow};
 
@@ -42,7 +39,7 @@ const BUCKET: &[u8] = b"key";
 /// Records held in one pass: 24 MB.
 const PASS: usize = 1_000_000;
 
-/// Compactions that may overtake a hash before it is given up: they come minutes apart.
+/// Maximum attempts if compactions overtake the hash. They are normally minutes apart.
 const TRIES: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,15 +49,15 @@ pub struct HashKv {
     pub revision: Revision,
 }
 
-/// etcd's HashKV, equal to etcd's for the same history. `revision` 0: current.
+/// Computes etcd's HashKV at `revision`, or at the current revision if 0.
 ///
-/// It reads all history above the compacted revision: right only if that is still the compacted revision afterwards, which
-/// [`hash_published`] sees to.
+/// Reads all history above the compacted revision, so the result is valid only if that revision is unchanged
+/// afterwards. [`hash_published`] checks this.
 pub fn hash_kv(read: &impl Read, at: Position, revision: Revision) -> Result<HashKv, Error> {
     hash_in_passes(read, at, revision, PASS)
 }
 
-/// [`hash_kv`] of what is published, again if a compaction overtook it. Also says what was current.
+/// Runs [`hash_kv`] on the published view, retrying after a concurrent compaction. Also returns the current revision.
 pub fn hash_published(published: &Published, revision: Revision) -> Result<(HashKv, Revision), Error> {
     for _ in 0..TRIES {
         let view = published.load_full();
@@ -85,7 +82,7 @@ pub(super) fn hash_in_passes(read: &impl Read, at: Position, asked: Revision, pa
         return Err(Error::FutureRev);
     }
     let mut hash = crc32c::crc32c(BUCKET);
-    // etcd takes a negative revision as it is, and finds nothing up to it.
+    // etcd accepts a negative revision and hashes no records for it.
     if asked.0 < 0 {
         return Ok(HashKv { hash, compacted, revision: asked });
     }
@@ -115,7 +112,7 @@ fn has_keys(read: &impl Read, at: Position, revision: Revision) -> Result<bool, 
     Ok(found)
 }
 
-/// One record's place in etcd's order, and its CRC and length: all that combining needs.
+/// A record's position in etcd's order, its CRC and its length.
 type Digest = ((Revision, Sub), u32, u32);
 
 /// Appends the versions that are valid at `moment` and were made up to `compacted`.
@@ -129,7 +126,7 @@ fn append_versions(
     let mut records = Records::default();
     let mut done = (Revision(0), Sub(0));
     loop {
-        // The largest is on top, and makes way for smaller ones.
+        // The max-heap evicts its largest element to admit a smaller one.
         let mut smallest: BinaryHeap<Digest> = BinaryHeap::new();
         moment.walk(read, &everything(), &mut |key, stored| {
             let place = (stored.modified, stored.sub);
@@ -155,12 +152,12 @@ fn append_versions(
     }
 }
 
-/// Writes records as etcd stores them, a part at a time into one buffer that is used again and again.
+/// Encodes records in etcd's storage format, using reusable buffers.
 #[derive(Default)]
 struct Records {
     /// Everything before the value.
     head: Vec<u8>,
-    /// Everything behind it.
+    /// Everything after the value.
     tail: Vec<u8>,
 }
 
@@ -226,7 +223,7 @@ fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     if bytes.is_empty() { crc } else { crc32c::crc32c_append(crc, bytes) }
 }
 
-/// A field of protobuf 3 that is zero is not written.
+/// Writes an integer field. Proto3 omits it if it is zero.
 fn number(out: &mut Vec<u8>, tag: u8, number: i64) {
     if number != 0 {
         out.push(tag);

@@ -1,53 +1,54 @@
-//! Revisions: the multi-version key space over the engine.
+//! Implements the multi-version key space on top of the engine.
 //!
-//! Each request that changes something makes one revision; every key can be read, listed and counted as it was at any
-//! revision from the compacted one on, and every change can be read again in order. The answers are etcd 3.7's, the
-//! layout is not: `cur` holds nothing but what is valid now, so a get is one lookup and a list never steps over old
-//! versions, however many there are.
+//! Each modifying request creates one revision. Keys can be read, listed and counted at any revision from the compacted
+//! one on, and changes can be replayed in order. Results match etcd 3.7, but the layout differs: `cur` holds only
+//! current versions, so a get is one lookup and a list never skips old versions.
 //!
-//! | family | key → value | for |
-//! |---|---|---|
-//! | `cur` | user key → current version | everything that is asked about now |
-//! | `log` | revision, sub → the change, and what it replaced | the feed, and undoing changes for reads of the past |
-//! | `idx` | user key, revision and sub of a change that superseded a version → nothing | finding that change (`past`) |
-//! | `gone` | user key → when it was deleted | lists of the past |
-//! | `count` | end of a piece → keys in it | counting |
+//! The column families are:
+//!
+//! - `cur`: user key → current version. Serves current reads.
+//! - `log`: revision, sub → the change and the version it replaced. Serves the feed and historical reads.
+//! - `idx`: user key, revision, sub → empty. Locates a change that superseded a version (`past`).
+//! - `gone`: user key → revision of its deletion. Serves historical lists.
+//! - `count`: end of a bucket → number of keys in it.
 //!
 //! # Invariants
 //!
-//! - *A read at Q sees all changes up to Q and none after.* The current version if it is not younger; else what the first
-//!   change after Q replaced, if that is not younger (`past`). Held by the model test: all revisions, all options.
-//! - *A revision is one step.* Reads see the last of its changes of a key; watchers are told all of them, and each time
-//!   what was there before the revision (etcd lets a few transactions change a key twice). Held by the model test.
-//! - *Subs have no gap* within a revision, and revisions have no gap above the compacted one (`feed::walk` notices).
-//! - *Nothing below the compacted revision is looked at*, of that revision itself only its changes: so a compaction is
-//!   done when the number is written, and what it lets go may vanish at any time, in any order, and partly
-//!   (model test, which drops history after each compaction).
-//! - *Counts are exact* (`count`; the model test compares each with a walk).
-//! - *The same changes give the same bytes* on every member: nothing here asks a clock, chance, or an unordered map.
-//! - *A revision that is made in pieces ends the same* wherever a crash fell between them ([`Changes`]; model test).
-//! - *Memory is bounded by the answer*, or by a stated number where the answer is small: `select`, `hash`, [`Changes`].
+//! - A read at Q sees all changes up to Q and none after. It returns the current version or else the one replaced by
+//!   the first change after Q, provided that version is not newer than Q (`past`; the model test covers all revisions
+//!   and options).
+//! - A revision is atomic. If it changes a key twice, as some etcd transactions may, reads see the last change.
+//!   Watchers see every change, each with the version from before the revision (model test).
+//! - Sub-revisions are consecutive, as are revisions above the compacted one (checked by `feed::walk`).
+//! - Nothing below the compacted revision is read, and of that revision only its changes. A compaction is therefore
+//!   complete once its revision is written, and history may be dropped at any time, in any order or partially (the
+//!   model test drops it after each compaction).
+//! - Counts are exact (`count`; the model test compares each with a scan).
+//! - The same changes produce the same bytes on every member. Nothing here uses a clock, randomness or an unordered
+//!   map.
+//! - A revision written in chunks has the same result after a crash between any two ([`Changes`]; model test).
+//! - Memory is bounded by the result size, or by a stated limit if the result is small: `select`, `hash`, [`Changes`].
 //!
-//! # Life of a change
+//! # The path of a change
 //!
-//! 1. `state` takes a committed entry, and a [`Changes`] over the batch, with the revision after the current one.
-//! 2. `put` and `delete` look at the current version, write the change with what it replaced to `log`, the new version to
-//!    `cur` (or the deletion to `gone`), now and then the superseding revision to `idx`, and the piece's number of keys to
-//!    `count`.
-//! 3. `state` writes the batch and publishes a [`ReadView`]: from then on readers see the revision, all of it.
-//! 4. [`Changes::take`] goes to the watch hub; who missed it there reads it with [`feed`].
-//! 5. A [`compact`] at or above a later revision makes what it replaced unreachable, and one above itself the change.
+//! 1. For a committed entry, `state` creates a [`Changes`] over the batch, with the next revision.
+//! 2. `put` and `delete` write the change and the replaced version to `log`, and the new version to `cur` (or the
+//!    deletion to `gone`). They update `idx` and `count` as needed.
+//! 3. `state` writes the batch and publishes a [`ReadView`], which makes the whole revision visible.
+//! 4. The result of [`Changes::take`] goes to the watch hub. Watchers that miss it read it with [`feed`].
+//! 5. A [`compact`] at the change's revision makes the replaced version unreachable, and one above it the change
+//!    itself.
 //!
-//! # Reads of the past
+//! # Historical reads
 //!
-//! A view does not keep history from being dropped. Reads below the current revision, the feed and the hash go through
-//! [`read_past`] or [`hash_published`], which look at the published compacted revision again when the reading is done.
-//! Reads at the current revision touch `cur` and `count` only, need no such care, and go on in an old view for ever.
+//! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
+//! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads use
+//! only `cur` and `count`, and stay valid in an old view indefinitely.
 //!
-//! # Not here
+//! # Related modules
 //!
-//! What may be changed and by whom, transactions, leases (`state`); when history is physically dropped (`node` decides,
-//! `engine` does); who is told (`watch`); bytes of keys (`engine`); etcd's messages (`api`).
+//! `state` handles authorization, transactions and leases. `node` decides when to drop history, and `engine` drops it
+//! and encodes keys. `watch` notifies watchers, and `api` handles etcd's messages.
 
 mod value;
 
@@ -86,7 +87,7 @@ use crate::{
     types::{LogIndex, Revision},
 };
 
-/// Where the key space stands. Goes with a [`crate::engine::View`] or a batch.
+/// The current and compacted revisions of a [`crate::engine::View`] or a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub revision: Revision,
@@ -94,23 +95,24 @@ pub struct Position {
     pub compacted: Revision,
 }
 
-/// A consistent picture for readers, published after each written batch.
+/// A consistent view for readers, published after each written batch.
 #[derive(Clone)]
 pub struct ReadView {
     pub applied: LogIndex,
     pub position: Position,
-    /// Nothing may be told to whom has no right to it.
+    /// Whether reads require authorization.
     pub guarded: bool,
     pub view: View,
 }
 
-/// Where the newest [`ReadView`] stands for all readers.
+/// The latest [`ReadView`], shared by all readers.
 pub type Published = std::sync::Arc<arc_swap::ArcSwap<ReadView>>;
 
-/// Reads from `view` what depends on history from `revision` on, and judges the answer by what is compacted *now*: a view
-/// does not protect history, so an answer counts only if nothing that it needed was let go meanwhile.
+/// Runs a read that needs history from `revision` on, then validates it against the latest compacted revision. A view
+/// does not protect history from a concurrent compaction.
 ///
-/// Inside apply it is not needed: history goes only up to what is durably compacted, and apply never asks below that.
+/// Apply does not need this: history is dropped only up to the durably compacted revision, and apply never reads below
+/// that.
 pub fn read_past<T>(
     published: &Published,
     view: &ReadView,
@@ -129,7 +131,7 @@ pub fn read_past<T>(
     }
 }
 
-/// History that is not compacted is not there.
+/// Stops the process because uncompacted history is missing.
 #[cold]
 fn lost_history(at: Position, revision: Revision) -> ! {
     fatal(
@@ -142,8 +144,8 @@ fn lost_history(at: Position, revision: Revision) -> ! {
 }
 
 impl From<past::Vanished> for Error {
-    /// What the loser of a race with a compaction is told. Whether there was one, [`read_past`] and [`hash_published`] find
-    /// out: no other outcome says `Compacted` of a revision that the view has.
+    /// Assumes that the read raced with a compaction. [`read_past`] and [`hash_published`] verify this, since nothing
+    /// else returns `Compacted` for a revision that the view has.
     fn from(_: past::Vanished) -> Self {
         Self::Compacted
     }

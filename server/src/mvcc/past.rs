@@ -1,16 +1,15 @@
-//! What a key was at a past revision: the current version, unless it is younger; then what the first later change
-//! replaced.
+//! Reads keys at a past revision: the current version if it is old enough, or else the version replaced by the first
+//! later change.
 //!
-//! Each change holds the version that it replaced, and that one says which change made it. So the way back to the first
-//! later change begins at any later one of the same life of the key: at the current version, or at the first that `idx`
-//! names. `idx` names every deletion, without which a life could not be entered, and one overwrite in [`STRIDE`], so that
-//! the way is short however often the key was written since. All of them would cost each overwrite a third insertion into a
-//! memtable, which is what a put costs most (`docs/decisions/storage.md`).
+//! Each change stores the version it replaced, which identifies the previous change. A read follows this chain
+//! backwards from any later change in the same generation of the key: the first one in `idx`, or the current version.
+//! `idx` lists every deletion, so that ended generations are reachable, and one overwrite in [`STRIDE`], so that the
+//! chain is short. Indexing every overwrite would add a third memtable insertion, the main cost of a put
+//! (`docs/decisions/storage.md`).
 //!
-//! A read of the past can lose a race: a compaction that was applied after the view was taken lets history go, and a
-//! view does not keep it (see [`crate::engine::Engine::drop_history`]). It may then find an `idx` entry without its
-//! change ([`Vanished`]) or, without noticing, no `idx` entry at all. That is why each past read is judged afterwards by
-//! [`super::read_past`].
+//! A compaction applied after the view was taken can drop history during the read (see
+//! [`crate::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`Vanished`]),
+//! or silently miss an `idx` entry. [`super::read_past`] therefore validates each historical read afterwards.
 
 use std::ops::ControlFlow;
 
@@ -23,17 +22,17 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// History that `idx` names is not there: either it was dropped while it was read, or this member has lost data.
+/// History referenced by `idx` is missing. Either it was dropped during the read, or this member has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Vanished;
 
-/// Called with each key and version in key order; breaks when it has enough.
+/// Called with each key and version in key order. Returns `Break` to stop.
 pub(super) type Visit<'v> = dyn FnMut(&[u8], Stored<'_>) -> ControlFlow<()> + 'v;
 
-/// Versions of a life of a key between those that `idx` names.
+/// Interval, in versions of a key, between entries in `idx`.
 const STRIDE: i64 = 8;
 
-/// Whether `idx` names the change. Members that disagreed on it would still answer alike.
+/// Returns whether the change is listed in `idx`. Read results would not differ if members disagreed on this.
 pub(super) fn is_indexed(change: &Record<'_>) -> bool {
     change.new.as_ref().is_none_or(|new| new.version % STRIDE == 0)
 }
@@ -41,7 +40,7 @@ pub(super) fn is_indexed(change: &Record<'_>) -> bool {
 /// All revisions and subs of a change lie below this.
 const END: Place = (Revision(i64::MAX), Sub(u32::MAX));
 
-/// The keys of `range` that existed at `revision`, with what they were.
+/// Visits the keys of `range` as they were at `revision`.
 pub(super) fn walk(
     read: &impl Read,
     range: &KeyRange,
@@ -128,15 +127,15 @@ pub(super) fn count_by_undoing(read: &impl Read, range: &KeyRange, revision: Rev
     u64::try_from(keys).ok().filter(|_| last > revision)
 }
 
-/// The superseded versions. Asked for keys in ascending order, it only ever moves forward.
+/// Looks up superseded versions. For ascending keys, its cursor only moves forward.
 struct History<'r, R> {
     read: &'r R,
     changes: Cursor<'r>,
 }
 
 impl<R: Read> History<'_, R> {
-    /// Visits the version of `key`, which is not the current one, that was valid at `revision`, if there was one.
-    /// `latest`: which change made the current version, if there is one.
+    /// Visits the superseded version of `key` that was valid at `revision`, if any. `latest` is the change that made
+    /// the current version, if one exists.
     fn visit(
         &mut self,
         key: &[u8],

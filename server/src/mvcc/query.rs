@@ -1,11 +1,12 @@
-//! What is asked, in etcd's words, parsed once.
+//! Parsed forms of etcd's range requests.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
 
 use crate::types::{LeaseId, Revision};
 
-/// A range of user keys as etcd spells it, parsed once. `range_end` empty: one key; `"\0"`: to the end; else exclusive.
+/// A range of user keys. In etcd's encoding, an empty `range_end` means one key, `"\0"` means no upper bound, and any
+/// other value is an exclusive end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRange {
     One(Bytes),
@@ -13,9 +14,9 @@ pub enum KeyRange {
     From(Bytes),
 }
 
-/// A range as the store walks it.
+/// A range in the form used for scans.
 pub(super) enum Span<'a> {
-    /// An end at or below the start: etcd answers with nothing, not with an error.
+    /// The end is at or below the start. etcd returns an empty result, not an error.
     Empty,
     One(&'a [u8]),
     List {
@@ -52,7 +53,7 @@ impl KeyRange {
         }
     }
 
-    /// What of a range lies at or above `from`, which is one of its keys.
+    /// Returns the part of the range at or above `from`, which must be in the range.
     #[must_use]
     pub fn at_or_above(&self, from: Bytes) -> Self {
         match self {
@@ -86,8 +87,8 @@ pub enum SortTarget {
     Value,
 }
 
-/// An order other than ascending by key. What is equal in it stays ascending by key (etcd leaves that to chance in
-/// answers of more than twelve keys).
+/// An order other than ascending by key. Ties stay in key order (in etcd their order is arbitrary for results of more
+/// than twelve keys).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sort {
     pub target: SortTarget,
@@ -96,7 +97,7 @@ pub struct Sort {
     pub after_limit: bool,
 }
 
-/// What to read. `limit` 0: no limit. Bounds of revisions are inclusive; 0: none.
+/// A range query. Revision bounds are inclusive. A limit or bound of 0 means none.
 #[derive(Clone, Debug)]
 pub struct Query {
     pub range: KeyRange,
@@ -113,7 +114,8 @@ pub struct Query {
     pub max_create: Revision,
 }
 
-/// `count`: keys of the range at the revision, whatever limit and bounds left out. `more`: the limit left some out.
+/// Totals of a query. `count` is the number of keys in the range at the revision, ignoring limit and bounds. `more` is
+/// set if the limit truncated the result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub count: i64,
@@ -145,7 +147,7 @@ impl Query {
         self.sort.is_none() && !self.is_filtered()
     }
 
-    /// Whether a bound of revisions is set.
+    /// Returns whether any revision bound is set.
     pub(super) fn is_filtered(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create].iter().any(|bound| bound.0 != 0)
     }
@@ -160,12 +162,13 @@ impl Query {
             && at_most(self.max_create, create)
     }
 
-    /// Whether values are needed, be it only to sort by them.
+    /// Returns whether values are needed, for the result or for sorting.
     pub(super) fn reads_values(&self) -> bool {
         !self.keys_only || self.sorts_by_value()
     }
 
-    /// Since 3.7 etcd answers keys-only queries from its index of keys, which knows no leases, unless it must sort by value.
+    /// Returns whether results include leases. Since 3.7, etcd serves keys-only queries from its key index, which has
+    /// no leases, unless it sorts by value.
     pub(super) fn shows_leases(&self) -> bool {
         self.reads_values()
     }

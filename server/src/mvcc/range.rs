@@ -1,5 +1,5 @@
-//! Reads: which versions of which keys, in which order, and how many there are (etcd-v3.md 5.2; behaviour of etcd 3.7's
-//! `server/etcdserver/txn/range.go` and `server/storage/mvcc/kvstore_txn.go`).
+//! Executes range reads: selection, ordering and counting (etcd-v3.md 5.2). Follows etcd 3.7's
+//! `server/etcdserver/txn/range.go` and `server/storage/mvcc/kvstore_txn.go`.
 
 use std::ops::ControlFlow;
 
@@ -18,9 +18,9 @@ use crate::{
     types::{LeaseId, Revision},
 };
 
-/// Visits the versions that `query` asks for in the order that it asks for, and counts.
+/// Visits the versions that match `query`, in its order, and returns the totals.
 ///
-/// A read of a past revision may come too late for history that a newer compaction let go: use [`super::read_past`].
+/// A concurrent compaction may drop history, so run historical reads through [`super::read_past`].
 pub fn range(
     read: &impl Read,
     at: Position,
@@ -60,9 +60,10 @@ pub fn range_into(
     Ok(Moment::of(at, query.revision)?.range(read, query, sink)?)
 }
 
-/// Visits the first keys of a range, ascending, up to the limit of `query`, whose order and bounds must be none. Gives
-/// the key after them, if there is one. Unlike [`range`] it counts nothing, so that a long range can be read piece by
-/// piece at the cost of reading it once.
+/// Visits keys in ascending order up to the limit of `query`, and returns the next key, if any.
+///
+/// The query must have no sort or revision bounds. Unlike [`range`], this does not count, so reading a long range in
+/// chunks costs one scan.
 pub fn piece(
     read: &impl Read,
     at: Position,
@@ -93,17 +94,17 @@ pub fn get(read: &impl Read, key: &[u8]) -> Option<Version> {
     Some(Stored::decode(&bytes).key_value(Bytes::copy_from_slice(key), &bytes))
 }
 
-/// How much lies in a piece of the key space.
+/// The size of a part of the key space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Measured {
     pub keys: u64,
-    /// Of keys and their values.
+    /// Total size of keys and values.
     pub bytes: u64,
     /// The key after them, if there is one.
     pub next: Option<Bytes>,
 }
 
-/// Adds up the next `max` keys that begin with a prefix, from a key on.
+/// Measures up to `max` keys with `prefix`, starting at `from`.
 pub fn measure(read: &impl Read, prefix: &[u8], from: &[u8], max: usize) -> Measured {
     let mut measured = Measured::default();
     let mut keys = read.scan(Family::Cur, from, None);
@@ -122,7 +123,7 @@ pub fn measure(read: &impl Read, prefix: &[u8], from: &[u8], max: usize) -> Meas
 /// A revision that may be read.
 #[derive(Clone, Copy)]
 pub(super) enum Moment {
-    /// `cur` alone answers.
+    /// Needs only `cur`.
     Current,
     Past(Revision),
 }

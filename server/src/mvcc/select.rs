@@ -1,4 +1,4 @@
-//! The best of what was found: sorting, and cutting to a limit, without holding what the limit leaves out.
+//! Sorts and limits range results without buffering the rows that the limit excludes.
 
 use std::{cmp::Ordering, ops::ControlFlow};
 
@@ -9,8 +9,8 @@ use super::{
 };
 use crate::types::{LeaseId, Revision};
 
-/// The first versions in some order, as many as the limit allows. It holds at most about twice as many, whatever is
-/// offered, so that "the oldest of these keys" costs no memory.
+/// Keeps the first `limit` versions in a sort order. Holds at most about twice that many, so finding the oldest of many
+/// keys needs little memory.
 pub(super) struct Best<'q> {
     query: &'q Query,
     sort: Sort,
@@ -78,7 +78,7 @@ impl<'q> Best<'q> {
         }
     }
 
-    /// Stable, and rows come ascending by key: what was thrown out can never have belonged to the answer.
+    /// The sort is stable and rows arrive in key order, so a discarded row cannot belong in the result.
     fn order(&mut self) {
         let sort = self.sort;
         self.rows.sort_by(|a, b| {
@@ -87,7 +87,7 @@ impl<'q> Best<'q> {
         });
     }
 
-    /// Visits the answer; says whether the limit left something out.
+    /// Sends the result to `sink` and returns whether the limit truncated it.
     pub(super) fn emit(mut self, sink: &mut impl Sink) -> ControlFlow<(), bool> {
         self.order();
         let limit = if self.query.limit == 0 { usize::MAX } else { self.query.limit };

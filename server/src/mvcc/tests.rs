@@ -67,7 +67,7 @@ fn equals_the_model_on_rocksdb() {
     assert!(world.at.compacted > Revision(0), "little happened");
 }
 
-/// The engine recognises what a compaction lets go by the bytes that are written here.
+/// The engine identifies compacted history from the encoding that this module writes.
 #[test]
 fn history_that_is_let_go_goes() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -80,7 +80,7 @@ fn history_that_is_let_go_goes() {
         // Keys that exist keep their last deletion only as long as a read may need it.
         world.revision(&[Op::Put("7".into(), "2".into(), 0)]);
         world.compact(300);
-        // What is random about the twin happens sooner or later.
+        // The in-memory engine drops history at random, so repeat until all is gone.
         for _ in 0..200 {
             world.engine.drop_history(Revision(300));
             world.engine.rewrite_history(Revision(300));
@@ -92,8 +92,8 @@ fn history_that_is_let_go_goes() {
     }
 }
 
-/// HashKV of a history, as etcd 3.7.1 answered for the same requests; it was restarted after each compaction, so that it
-/// computes each anew instead of remembering what the compaction had computed.
+/// Expected values come from etcd 3.7.1 for the same requests. It was restarted after each compaction to clear its hash
+/// cache.
 #[test]
 fn hashes_are_those_of_etcd() {
     let put = |key: &str, value: &str, lease| Op::Put(key.into(), value.into(), lease);
@@ -133,9 +133,9 @@ fn hashes_are_those_of_etcd() {
     check(&world, &[(0, 1517872454), (6, 1642530360), (7, 3043145648), (8, 3732782493)]);
     world.revision(&[delete("\0", "\0")]);
     world.revision(&[put("z", "1", 0)]);
-    // At revision 10 no key exists, and etcd takes an empty set of revisions to keep for "keep all".
+    // No key exists at revision 10, and etcd treats an empty keep set as "keep all".
     check(&world, &[(0, 2766378419), (9, 1517872454), (10, 1136309608), (11, 2766378419)]);
-    // What etcd remembers of a compaction is the hash before it.
+    // The hash that etcd caches for a compaction is the one before it.
     check(&world, &[(7, 3043145648)]);
     world.compact(7);
     check(&world, &[(0, 2771130574), (7, 3043145648), (8, 3732782493), (9, 1517872454), (10, 1136309608)]);
@@ -144,7 +144,7 @@ fn hashes_are_those_of_etcd() {
     refused(&world, 9, Error::Compacted);
 }
 
-/// Thousands of keys, so that pieces of the count index are cut and joined all the time.
+/// Uses thousands of keys, so that count buckets are split and merged constantly.
 #[test]
 fn counts_equal_a_walk() {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
@@ -176,7 +176,7 @@ fn counts_equal_a_walk() {
     }
     assert!(most_pieces > 8, "pieces must be cut: {most_pieces}");
     assert!(keys.len() > 2000);
-    // One key after the other, from either side and in no order: little may be left of the index.
+    // Delete keys singly, from both ends and at random. The index must shrink with them.
     let mut rest: Vec<Bytes> = keys.iter().cloned().collect();
     while !rest.is_empty() {
         let mut batch = Batch::new(engine.view());
@@ -197,10 +197,10 @@ fn counts_equal_a_walk() {
     }
 }
 
-/// To look to the left would cost ever more while keys go in their order.
+/// Seeking the left neighbour would get ever slower as keys are deleted in order.
 #[test]
 fn a_small_piece_joins_the_next_one_or_takes_from_it() {
-    // In the last case the same deletion reaches into the next piece.
+    // In the last case the deletion extends into the next bucket.
     for (keys, deleted, left) in [
         (1_510, 500..900, &[500, 610][..]),
         (2_000, 500..900, &[500, 550, 550]),
@@ -254,7 +254,7 @@ fn pieces(engine: &Engine) -> Vec<u64> {
     pieces
 }
 
-/// A wide deletion between two puts, in one revision, written in pieces. A crash after any of them ends the same.
+/// Writes a put, a large deletion and a put as one revision in chunks. A crash after any chunk gives the same result.
 #[test]
 fn a_revision_in_pieces_ends_the_same_wherever_it_crashed() {
     const KEYS: u32 = 70;
@@ -285,8 +285,8 @@ fn a_revision_in_pieces_ends_the_same_wherever_it_crashed() {
     }
 }
 
-/// Applies the entry of the test above from its start, writing after each piece; stops after `most` pieces as a crash
-/// would. Returns how many were written and what the last of them remembers.
+/// Applies the entry of the test above from its start, writing after each chunk, and simulates a crash after `most`
+/// chunks. Returns the number written and the resume point.
 fn make_in_pieces(engine: &Engine, from: Sub, most: usize) -> (usize, Sub) {
     let (mut written, mut made) = (0, from);
     let mut rest = Some(KeyRange::parse(&key(0), &key(1_000_000)));
@@ -400,7 +400,7 @@ fn a_read_that_lost_the_race_with_a_compaction_says_so() {
     assert_eq!((hash.compacted, current), (Revision(3), Revision(4)));
 }
 
-/// History that is missing though nothing was compacted must never be answered around.
+/// A read must never ignore history that is missing without a compaction.
 #[test]
 fn history_that_is_missing_without_a_compaction_stops_the_member() {
     let mut world = World::new(Engine::memory(), 0);
@@ -448,7 +448,7 @@ fn the_feed_notices_gaps() {
     }
 }
 
-/// Few rows are held for a small limit, and the answer is still the best of all.
+/// A small limit buffers few rows but still gives the correct result.
 #[test]
 fn the_oldest_of_many_is_found_among_all() {
     let engine = Engine::memory();
@@ -524,14 +524,14 @@ fn a_number_of_65_bits_is_refused() {
     assert_eq!(read, [Some(-1), None]);
 }
 
-/// Whatever it has lived through, a key space that is told to another one answers there as it did.
+/// After any history, an exported and reimported key space returns the same results.
 #[test]
 fn equals_the_model_after_it_was_retold() {
     for seed in 0..40 {
         let mut world = World::new(Engine::memory(), seed);
         (0..60).for_each(|_| world.step());
         world.revision(&[Op::Put(b"b".to_vec(), Vec::new(), 0)]);
-        // Of a key that it changed twice, etcd's list has only what the compacted revision left.
+        // If the compacted revision changed a key twice, etcd's list has only the final version.
         world.revision(&[if seed % 2 == 0 {
             Op::Put(b"a".to_vec(), Vec::new(), 0)
         } else {

@@ -1,9 +1,8 @@
-//! The values of the key space's families, byte by byte. `docs/disk-format.md` says the same in prose.
+//! Encodes the values of the MVCC column families. See `docs/disk-format.md`.
 //!
-//! Each begins with a byte that names its layout; a later layout gets the next number, and this file keeps reading the
-//! earlier ones. Numbers are LEB128 varints; leases are varints of their two's complement. Decoding borrows: nothing is
-//! copied until someone needs to own it. What does not decode was never written by us: the engine has already proven the
-//! checksum, so the only answer is to stop before it is served or built upon.
+//! Each value starts with a layout version byte, and old layouts must stay readable. Numbers are LEB128 varints, with
+//! lease IDs in two's complement. Decoding borrows from its input. The engine has already verified the checksum, so a
+//! value that fails to decode was not written by this code, and the member stops before using it.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
@@ -20,10 +19,10 @@ const V1: u8 = 1;
 const CREATED: u8 = 0;
 const OVERWRITTEN: u8 = 1;
 const DELETED: u8 = 2;
-/// Deleted, and compaction let go what it replaced.
+/// A deletion whose previous version was stripped by compaction.
 const DELETED_BARE: u8 = 3;
 
-/// Where a change stands in `log`.
+/// The position of a change in `log`.
 pub(super) type Place = (Revision, Sub);
 
 /// One version of a key without the key, as `cur` and the pre-images of `log` hold it.
@@ -31,15 +30,15 @@ pub(super) type Place = (Revision, Sub);
 pub(super) struct Stored<'a> {
     pub(super) create: Revision,
     pub(super) modified: Revision,
-    /// Place among the changes of `modified`: etcd's hash goes by it.
+    /// Position among the changes of `modified`, needed for etcd's hash.
     pub(super) sub: Sub,
     pub(super) version: i64,
     pub(super) lease: LeaseId,
     pub(super) value: &'a [u8],
 }
 
-/// One change as `log` holds it. Of a delete there is nothing new; of a creation nothing before, and neither of any other
-/// change of the compacted revision.
+/// A change as stored in `log`. `new` is `None` for a delete. `before` is `None` for a creation and for all changes of
+/// the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub(super) key: &'a [u8],
@@ -47,7 +46,7 @@ pub(super) struct Record<'a> {
     pub(super) before: Option<Stored<'a>>,
 }
 
-/// What a put made. Its revision and sub are those of the record's key.
+/// The version written by a put. Its revision and sub-revision are in the record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct New<'a> {
     pub(super) create: Revision,
@@ -188,7 +187,7 @@ pub(super) fn decode_gone(bytes: &[u8]) -> Revision {
     decode_number(bytes).and_then(revision).unwrap_or_else(|| corrupt("deletion", bytes))
 }
 
-/// The value in `count`: how many keys a piece holds.
+/// Encodes a value of `count`: the number of keys in a bucket.
 pub(super) fn encode_count(keys: u64) -> Bytes {
     encode_number(keys)
 }
@@ -215,7 +214,7 @@ fn decode_number(bytes: &[u8]) -> Option<u64> {
     reader.rest.is_empty().then_some(number)
 }
 
-/// Revisions and versions are stored unsigned, and only what was really made is stored.
+/// Converts a revision or version for unsigned storage. Those of real changes are positive.
 fn positive(number: i64) -> u64 {
     u64::try_from(number).expect("revisions and versions of changes are above zero")
 }
@@ -258,7 +257,7 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
-            // The tenth byte has room for one bit only.
+            // The tenth byte can hold only one bit.
             if shift == 63 && bits > 1 {
                 return None;
             }
@@ -288,7 +287,7 @@ impl<'a> Reader<'a> {
         Some(LeaseId(self.varint()? as i64))
     }
 
-    /// A version that fills the rest.
+    /// Decodes the remaining bytes as a version.
     fn stored(mut self) -> Option<Stored<'a>> {
         Some(Stored {
             create: self.revision()?,
@@ -301,7 +300,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Stops this member: what it holds is not what it wrote.
+/// Stops the member because stored data is corrupt.
 #[cold]
 pub(super) fn corrupt(what: &str, bytes: &[u8]) -> ! {
     let shown = &bytes[..bytes.len().min(64)];

@@ -1,5 +1,5 @@
-//! What the leader knows of each member, and what it advises by that: whether the cluster goes on if one is removed or
-//! stopped. Pure, so that every case is a test.
+//! Decides from the leader's view of replication whether the cluster keeps its quorum if a member is removed or
+//! stopped. The functions are pure, so every case can be tested.
 
 use super::mailbox::MAX_IN_FLIGHT;
 use crate::{
@@ -7,12 +7,11 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// A voter that lacks more entries than this needs time before it can help a quorum along. At ten thousand writes a second
-/// it is a tenth of one.
+/// Maximum lag, in entries, of a voter that counts towards a quorum. This is 0.1 s at 10,000 writes per second.
 const CLOSE: u64 = 1_000;
 
-/// A voter that lacks more than this would be given leadership only when it has caught up, and nobody leads until then. It
-/// is what may be under way to it when all clients write as much as they may, twice.
+/// Maximum lag, in entries, of a leadership transferee: twice the limit on in-flight writes. A transfer stalls the
+/// cluster until the transferee catches up.
 const NEAR: u64 = 2 * MAX_IN_FLIGHT as u64;
 
 /// One member, as the leader sees it.
@@ -20,14 +19,14 @@ const NEAR: u64 = 2 * MAX_IN_FLIGHT as u64;
 pub struct MemberProgress {
     pub id: MemberId,
     pub voter: bool,
-    /// It votes only until a joint configuration is left.
+    /// Votes only until the joint configuration is left.
     pub leaving: bool,
     pub matched: LogIndex,
-    /// It has been heard of within an election timeout.
+    /// Has responded within an election timeout.
     pub alive: bool,
     /// It has enough of the log to be promoted.
     pub ready: bool,
-    /// It puts an archive in, and takes few entries or none until that is done, however close it is.
+    /// Is installing a snapshot, and accepts few or no entries until done, regardless of its lag.
     pub installing: bool,
 }
 
@@ -36,16 +35,16 @@ pub struct MemberProgress {
 pub struct Survey {
     pub last: LogIndex,
     pub commit: LogIndex,
-    /// This one among them.
+    /// Includes the leader.
     pub members: Vec<MemberProgress>,
 }
 
-/// Whether something may be done, and by which count.
+/// The result of a quorum check, with the counts used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
     pub healthy: usize,
     pub needed: usize,
-    /// None: it may be done.
+    /// Why the operation is unsafe, or `None` if it is safe.
     pub against: Option<String>,
 }
 
@@ -58,29 +57,30 @@ impl Survey {
         self.members.iter().filter(|member| member.voter && !member.leaving)
     }
 
-    /// Whether leadership may be handed to the member: it would take it at once.
+    /// Checks that the member could take over leadership immediately.
     ///
     /// # Errors
-    /// `BadLeaderTransferee`: it has no vote. `Unhealthy`: it is silent, far behind, or puts an archive in.
+    /// `BadLeaderTransferee` if it is not a voter. `Unhealthy` if it is unresponsive, lags too far or is installing a
+    /// snapshot.
     pub fn may_lead(&self, id: MemberId) -> Result<(), Error> {
         let voter = self.voters().find(|voter| voter.id == id).ok_or(Error::BadLeaderTransferee)?;
         let is_there = voter.alive && !voter.installing && voter.matched.0 + NEAR >= self.last.0;
         if is_there { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
-    /// What would be if this member were removed.
+    /// Checks whether the member can be removed safely.
     #[must_use]
     pub fn can_remove(&self, id: MemberId) -> Advice {
         self.advise(id, self.voters().filter(|voter| voter.id != id).count(), "removed")
     }
 
-    /// What would be if this member were stopped for a while.
+    /// Checks whether the member can be stopped temporarily.
     #[must_use]
     pub fn can_stop(&self, id: MemberId) -> Advice {
         self.advise(id, self.voters().count(), "stopped")
     }
 
-    /// `voters`: as many count for the quorum then.
+    /// `voters` is the number of voters after the operation.
     fn advise(&self, id: MemberId, voters: usize, how: &str) -> Advice {
         let healthy = self.voters().filter(|voter| voter.id != id && self.is_healthy(voter)).count();
         let needed = voters / 2 + 1;
@@ -129,7 +129,7 @@ mod tests {
             assert_eq!(three.can_stop(MemberId(id)), Advice { healthy: 2, needed: 2, against: None });
         }
         assert!(three.can_stop(MemberId(4)).against.expect("unknown").contains("not in the cluster"));
-        // One is away, far behind, or puts an archive in: it may go, and no other one.
+        // One member is down, lagging or installing a snapshot. Only it may be removed or stopped.
         let installing = MemberProgress { installing: true, ..member(3, 5_000, true) };
         for third in [member(3, 5_000, false), member(3, 3_000, true), installing] {
             let weak = progress(vec![member(1, 5_000, true), member(2, 5_000, true), third]);

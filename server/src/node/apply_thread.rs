@@ -1,13 +1,14 @@
-//! The apply thread: committed entries become state, in order, and whoever waited is told.
+//! Applies committed entries in order and responds to the waiting requests.
 //!
-//! The order of a batch is what readers and watchers rely on:
-//! 1. `State::apply` writes one batch and publishes its view;
-//! 2. the revisions go to the watch inbox, so that a watcher is never told of what a read would not find;
-//! 3. raft's thread learns what became of changes of the membership, and the room `peer` who the members are;
-//! 4. the lease keeper learns of grants and revokes, so that a renewal may follow a grant's answer at once, and tokens are
-//!    known before they are given out;
-//! 5. the applied index is raised, and reads that waited for it are let go;
-//! 6. the answers go out, one hand-over and one wake for each runtime. Whatever was answered can be read by anybody.
+//! Readers and watchers rely on this order within a batch:
+//!
+//! 1. `State::apply` writes one batch and publishes its view.
+//! 2. The revisions go to the watch inbox, so a watcher never sees a change before reads do.
+//! 3. The Raft thread receives the results of membership changes, and `peer` the new membership.
+//! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Tokens are
+//!    registered before they are returned.
+//! 5. The applied index advances, releasing the reads that waited for it.
+//! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
 
 use std::{
     ops::RangeInclusive,
@@ -43,31 +44,32 @@ use crate::{
     watch,
 };
 
-/// Entries of one engine batch: enough that a batch's fixed cost is nothing to each, few enough that the first of them
-/// does not wait long for its answer.
+/// Maximum entries per engine batch. Amortizes the fixed cost without delaying the first entry's response for long.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// Leases of a command that is one of many in a row, and not far behind their pace (`lease::backlog`). Such commands keep a core
-/// busy, and who was woken there, as by the answers in front of one, would wait for all of it; so the core is offered before it and
-/// halfway through. Where the cores are taken an offer is dear; then commands grow, and none is made.
+/// Sizes of expiry commands for which apply yields the CPU, before and halfway through.
+///
+/// These sizes indicate a backlog that is near its target rate (`lease::backlog`). Such commands keep a core busy, and
+/// a thread woken on it would wait for the whole command. On a saturated machine yielding is costly, so commands grow
+/// beyond this range and yielding stops.
 const ENDED_AT_LEISURE: RangeInclusive<usize> = lease::FEW_HANDED_OUT..=4 * lease::FEW_HANDED_OUT;
-/// For so long an archive is put in without giving way: this member's clients wait. On a busy machine a small state took
-/// ten seconds otherwise.
+/// How long a snapshot install runs unthrottled, since this member's clients are waiting. Without this, a small state
+/// can take ten seconds on a busy machine.
 const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
-/// Of who may rest, only so many bytes are.
+/// If pauses are allowed, throttling also starts after this many bytes.
 const SMALL_STATE: u64 = 16 << 20;
-/// From then on it rests so many times as long as it works, if it may: others may have the same disk, and the same cores.
+/// Ratio of pause to work time in a throttled install. Other members may share the disk and cores.
 const INSTALL_REST: f32 = 3.0;
 
 #[derive(Debug)]
 pub(super) enum ApplyItem {
     Entries(Vec<LogEntry>),
-    /// This member leads, in this term. Comes before the term's first committed entry.
+    /// This member became leader of this term. Precedes the term's first committed entry.
     Promoted(Term),
     Demoted,
-    /// The staged archive takes the place of the state. What was committed in front of it came before.
+    /// Replaces the state with the staged snapshot. Earlier committed entries precede it in the queue.
     Install(ArchiveMeta),
-    /// The staged archive is of no use.
+    /// Deletes a staged snapshot that is not needed.
     Discard(ArchiveMeta),
 }
 
@@ -85,9 +87,9 @@ pub(super) struct ApplyThread<Io: LogIo> {
     staging: Arc<Mutex<Staging<Io>>>,
     shared: Arc<Shared>,
     items: Arc<Queue<ApplyItem>>,
-    /// From here on a batch is counted and logged as slow.
+    /// A batch that takes longer is counted and logged as slow.
     slow_ms: u64,
-    /// Reused.
+    /// Reused between batches.
     outcomes: Vec<(Ticket, Outcome)>,
     operations: Vec<usize>,
     sorted: Sorted,
@@ -127,8 +129,8 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.shared.stats.leases.store(lease::count(&self.state.read_view().view), Relaxed);
     }
 
-    /// Runs until the queue is closed and empty. The queue is bounded by what raft may have uncommitted, and at a start
-    /// by the log above the flushed applied index.
+    /// Runs until the queue is closed and empty. The queue is bounded by Raft's limit on uncommitted entries, and at
+    /// start-up by the log above the flushed applied index.
     pub(super) fn run(self) {
         let (queue, apply) = (Arc::clone(&self.items), Arc::new(Mutex::new(self)));
         queue.allow(&apply);
@@ -184,7 +186,7 @@ impl<Io: LogIo> ApplyThread<Io> {
                     for entry in entries {
                         let (bytes, entry) = (entry.data.len(), decode(entry));
                         if is_chore(&entry) {
-                            // Who waits for what is in front of it need not wait for this too.
+                            // Do not make earlier requests wait for housekeeping.
                             self.apply(&mut batch)?;
                         }
                         batch.add(entry, bytes);
@@ -245,7 +247,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         drop(digests);
         self.tell(applied);
         if ended > 0 {
-            // Each entry behind it is taken to cost as much as a lease.
+            // Assume that each later entry in the batch costs as much as one lease.
             let took = self.shared.host.now() - began;
             self.shared.keeper.ending_took(ended, took.mul_f64(ended as f64 / (ended + count - 1) as f64));
         }
@@ -262,13 +264,13 @@ impl<Io: LogIo> ApplyThread<Io> {
         Ok(())
     }
 
-    /// In the order of a batch: the view first, then who watches, then who waits. Proposals of this member that are in
-    /// the archive were answered by nobody and time out, as those of a leader that is lost do.
+    /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals
+    /// that the snapshot covers get no response and time out.
     fn installed(&mut self, Installation { archive, before, began, .. }: Installation) {
         let now = self.state.read_view().position;
         if now.revision > before.revision {
-            // Nobody was told what happened in between: who watches reads it from the new change log, or hears that it
-            // is compacted.
+            // The skipped revisions produced no events. Watchers read them from the new change log, or get a compaction
+            // error.
             self.shared.inbox.publish(now.revision, watch::Published::TooMany);
         }
         if now.compacted > before.compacted {
@@ -360,13 +362,13 @@ impl Batch {
     }
 }
 
-/// Whether a member proposed it by itself: nobody waits for the end of leases, or for notes of what is left of them.
+/// Returns whether this is a housekeeping proposal, such as a lease expiry or checkpoint, which no client waits for.
 fn is_chore(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
 }
 
-/// How many leases that ran out it ends.
+/// Returns the number of leases that the entry expires.
 fn leases_ended(committed: &Committed) -> usize {
     match committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref()) {
         Some(entry::command::Kind::LeaseExpire(ends)) => ends.leases.len(),
@@ -374,7 +376,7 @@ fn leases_ended(committed: &Committed) -> usize {
     }
 }
 
-/// What is committed must be understood, or this member's state would differ from the others'.
+/// Decodes a committed entry. Stops the process on failure, since skipping the entry would make the state diverge.
 #[must_use]
 pub fn decode(log_entry: LogEntry) -> Committed {
     let LogEntry { index, term, kind, data } = log_entry;

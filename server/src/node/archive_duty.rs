@@ -1,4 +1,4 @@
-//! What the raft thread does for archives. It only moves names of them: bytes are read and written by others.
+//! Coordinates snapshots on the Raft thread. It handles only metadata; other threads read and write the data.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -17,26 +17,26 @@ use crate::{
     types::{ClusterId, MemberId},
 };
 
-/// What a step of the driver wants done about archives.
+/// The snapshot actions requested by one driver step.
 #[derive(Default)]
 pub struct ArchiveDuty {
-    /// For the apply thread, first of all: an archive is installed before anything is applied that was committed behind
-    /// it, and before this member leads because of it.
+    /// A snapshot for the apply thread to install. Must be queued first, before later committed entries and before any
+    /// promotion that depends on it.
     pub install: Option<ArchiveMeta>,
-    /// For the apply thread: the staged archive is of no use.
+    /// A staged snapshot for the apply thread to discard.
     pub discard: Option<ArchiveMeta>,
-    /// Were opened: the driver is to be told ([`Input::ArchiveOffered`]).
+    /// Newly opened snapshots, to report to the driver ([`Input::ArchiveOffered`]).
     pub opened: Vec<(MemberId, ArchiveMeta)>,
-    /// Are to be carried.
+    /// Snapshots to transfer to followers.
     pub outgoing: Vec<Outgoing>,
-    /// The same, to members that recover.
+    /// Snapshots to transfer to recovering members.
     pub rescues: Vec<Outgoing>,
-    /// Raft wants them sent, or sent them, but they are not open any more ([`Input::ArchiveSent`]).
+    /// Members whose requested or in-flight snapshot is no longer open ([`Input::ArchiveSent`]).
     pub closed: Vec<MemberId>,
 }
 
 impl ArchiveDuty {
-    /// Takes what concerns archives out of a step's effects.
+    /// Extracts the snapshot actions from a step's effects.
     #[must_use]
     pub fn of(
         effects: &mut Effects,
@@ -71,7 +71,7 @@ impl ArchiveDuty {
 }
 
 impl<Io: LogIo> RaftThread<Io> {
-    /// To be called first of all that carries out effects: see [`ArchiveDuty::install`].
+    /// Executes the snapshot actions. Must run before all other effects: see [`ArchiveDuty::install`].
     pub(super) fn carry_out_archives(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
         if shared.readiness.has_diverged() {
@@ -108,7 +108,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
     }
 
-    /// Every now and then: closes what does not move, and tells the reclaim thread which entries are needed.
+    /// Closes stalled transfers and reports the needed entries to the reclaim thread. Called periodically.
     pub(super) fn look_after_archives(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let (standing, followers) = (self.driver.standing(), self.driver.followers(now_ms));
         for to in self.shared.archives.look(&standing, &followers, now_ms) {

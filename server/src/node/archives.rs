@@ -1,15 +1,15 @@
-//! Archives that this member holds open for followers that need one, and the way of those that come to it.
+//! Manages the snapshots (archives) open for followers, and receives incoming ones.
 //!
-//! An archive is opened when raft asks for it, from the view that is published then, and is closed when the follower has
-//! it, when nothing moved for [`STALL_MS`], or when this member stops leading. As long as it is open neither the history
-//! that its view shows nor, within bounds, the log behind its index goes: a view does not protect history, and without
-//! the log behind it the follower would need another archive at once. For the same reason the log behind an archive that
-//! was delivered stays, within the same bounds, until its follower is level with this member: of what was written while
-//! the archive was sent and put in there may be more than is kept for a follower that only trails.
+//! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
+//! [`STALL_MS`] without progress, or when this member loses leadership.
 //!
-//! The order that protects history: an archive loads the published view under the lock under which the reclaim thread
-//! asks how much may go. What it is allowed to drop is durably compacted, so any view that is loaded later is compacted
-//! as far, and what an earlier one shows is known here until the last one who reads from it lets go.
+//! An open snapshot pins its view's history, which the view alone does not protect. Within limits, it also pins the log
+//! after its index, or the follower would immediately need another snapshot. That log stays pinned until the follower
+//! catches up, since the writes made during transfer and install may exceed normal log retention.
+//!
+//! The view is loaded under the same lock that the reclaim thread takes to learn how much history it may drop. It drops
+//! only durably compacted history, which later views do not need. Earlier views stay registered here until their last
+//! reader finishes.
 
 use std::{
     collections::BTreeMap,
@@ -42,23 +42,22 @@ use crate::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-/// Archives open at once. Each takes a share of the disk and the network that the cluster needs for everything else;
-/// with five members two followers may lag without its losing its quorum. Others wait.
+/// Maximum open snapshots; further followers wait. Each consumes disk and network bandwidth, and a five-member cluster
+/// tolerates two lagging followers.
 const MAX_OPEN: usize = 2;
-/// Backups at once. Each holds history back and reads all of the store; one schedule and one person are two.
+/// Maximum concurrent backups: one scheduled and one manual. Each pins history and reads the whole store.
 const MAX_BACKUPS: usize = 2;
-/// An archive of which no chunk was taken for so long is closed: a follower that starts again is back within this time
-/// and goes on where it stood.
+/// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
 const STALL_MS: u64 = 60_000;
 
-/// Who says nothing on a connection for so long, though it is there, does not come back: its disk hangs, or its thread.
-/// The transfer lets go then of what it keeps from being dropped.
+/// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
+/// pin.
 const PATIENCE: Duration = Duration::from_millis(STALL_MS);
 
-/// See the top of this file. The lock is held for look-ups only.
+/// The registry of open snapshots. The lock is held only for lookups.
 pub struct Archives {
     inner: Mutex<Inner>,
-    /// The log behind an archive is so long that it may be cut before the archive has arrived, which would be for nothing.
+    /// Set when the pinned log is so long that it may be truncated before the snapshot arrives, wasting the transfer.
     pressed: AtomicBool,
     chunk_bytes: usize,
 }
@@ -72,51 +71,51 @@ impl Default for Archives {
 #[derive(Default)]
 struct Inner {
     open: BTreeMap<MemberId, Open>,
-    /// Followers that have an archive and not yet the log behind it. Of members only: an archive goes to nobody else.
+    /// Followers that have received a snapshot but not yet the log after it. Contains only members.
     delivered: BTreeMap<MemberId, Delivered>,
-    /// As of the last look.
+    /// The commit index at the last poll.
     committed: LogIndex,
-    /// Something was committed between the last two looks.
+    /// Whether anything was committed between the last two polls.
     written: bool,
-    /// Of all archives that somebody still reads from, closed ones too.
+    /// Pins of all snapshots still being read, including closed ones.
     pins: Vec<Weak<Pin>>,
-    /// Of backups: no follower goes on behind one, so they hold no log.
+    /// Pins of backups. They retain no log, since no follower resumes from them.
     backups: Vec<Weak<Pin>>,
     opened: u64,
 }
 
-/// What must stay while an archive is read from its view.
+/// Retains history and log while a snapshot is read from its view.
 pub(super) struct Pin {
     index: LogIndex,
     compacted: Revision,
 }
 
-/// One archive on its way to a follower.
+/// A snapshot being sent to a follower.
 pub struct Outgoing {
     pub to: MemberId,
-    /// In which this member leads.
+    /// This member's term as leader.
     pub term: Term,
     sender: Sender,
     _pin: Arc<Pin>,
     number: u64,
 }
 
-/// While clients write, who sends rests for seven tenths of the time, as far as [`LEAST_RATE`] allows. The processors are theirs
-/// anyway, for who sends and who receives give way (`thread::spawn_behind`). `make changes` measures it.
+/// Ratio of pause to work time for the sender while clients write: about 70% idle, subject to [`LEAST_RATE`]. Sender
+/// and receiver also run at low CPU priority (`thread::spawn_behind`). Measured by `make changes`.
 const REST: f32 = 2.5;
 
-/// What an answer of the follower means for the archive that is on its way to it.
+/// The state of a transfer after a response from the follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
     GoesOn,
-    /// It has it (`true`), or will not get it. The archive is closed; raft is to be told.
+    /// The transfer succeeded (`true`) or failed. The snapshot is closed, and Raft must be notified.
     Over(bool),
-    /// It was closed before, and raft was told then.
+    /// The snapshot was already closed, and Raft was notified then.
     Closed,
 }
 
 impl Outgoing {
-    /// First on each connection.
+    /// Returns the first frame to send on each connection.
     pub fn begin(&mut self) -> ToReceiver {
         self.sender.begin(self.term)
     }
@@ -126,17 +125,17 @@ impl Outgoing {
         self.sender.meta()
     }
 
-    /// What to send next; None until the next answer. `progress`: as of [`Archive::chunk_with`].
+    /// Returns the next chunk, or `None` until the next response. See [`Archive::chunk_with`] for `progress`.
     pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<ToReceiver> {
         self.sender.next_chunk(progress).map(ToReceiver::Chunk)
     }
 }
 
-/// What became of an archive that is closed because its follower has it.
+/// A follower's progress after it received a snapshot.
 struct Delivered {
     /// The follower has everything up to here.
     has: LogIndex,
-    /// When that was heard of first or the follower last.
+    /// Time of the delivery, or when the follower was last seen alive.
     heard_ms: u64,
 }
 
@@ -145,12 +144,12 @@ struct Open {
     moved_ms: u64,
     /// Distinguishes it from an earlier one for the same follower.
     number: u64,
-    /// Until raft sends it.
+    /// Present until Raft sends the snapshot.
     idle: Option<(Sender, Arc<Pin>)>,
 }
 
 impl Archives {
-    /// Chunks of another size than `snapshot::CHUNK_BYTES`, which receivers must have too: for the simulator.
+    /// Overrides `snapshot::CHUNK_BYTES`, for the simulator. Receivers must use the same size.
     #[must_use]
     pub fn in_chunks_of(chunk_bytes: usize) -> Self {
         Self { inner: Mutex::default(), pressed: AtomicBool::new(false), chunk_bytes }
@@ -160,8 +159,8 @@ impl Archives {
         lock(&self.inner)
     }
 
-    /// Opens an archive of what is published now. None: the follower has one, too many are open, or the state is not
-    /// one that can be handed on.
+    /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, too many are open, or
+    /// the state cannot be exported.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<ArchiveMeta> {
         let mut inner = self.lock();
         if inner.open.contains_key(&to) || inner.live().count() >= MAX_OPEN {
@@ -182,8 +181,9 @@ impl Archives {
         Some(meta)
     }
 
-    /// Opens an archive for a follower that has no raft to ask for one, unless one is on its way that is new enough, and
-    /// hands it out to be carried. None: nothing is to be carried now. True: raft is to hear that the one it had is gone.
+    /// Opens a snapshot for a recovering member, which is not running Raft, unless a recent enough one is in flight.
+    ///
+    /// Returns the snapshot to transfer, if any, and whether Raft must be notified that its own snapshot was closed.
     #[must_use]
     pub fn rescue(
         &self,
@@ -198,7 +198,7 @@ impl Archives {
             let mut inner = self.lock();
             match inner.open.get(&rescue.to) {
                 Some(open) if open.meta.index >= rescue.least => open.idle.is_some(),
-                // Until there is a newer state to send, the old one is no worse than nothing.
+                // Keep any old snapshot until a recent enough state exists.
                 _ if published.load().applied < rescue.least => false,
                 Some(_) => {
                     inner.open.remove(&rescue.to);
@@ -220,8 +220,7 @@ impl Archives {
         (outgoing, closed)
     }
 
-    /// Opens what is published now for somebody outside. None: too many are open, or the state is not one that can be
-    /// handed on.
+    /// Pins the published view for a backup. Returns `None` if too many are running or the state cannot be exported.
     pub(super) fn backup(&self, published: &Published) -> Option<(View, Point, Arc<Pin>)> {
         let mut inner = self.lock();
         inner.backups.retain(|pin| pin.strong_count() > 0);
@@ -235,7 +234,7 @@ impl Archives {
         Some((view.view.clone(), point, pin))
     }
 
-    /// Raft sends the archive: whoever gets it carries it to the follower. None: it is not open any more.
+    /// Takes the snapshot named by Raft's message, for the caller to transfer. Returns `None` if it is no longer open.
     #[must_use]
     pub fn send(&self, message: &Message) -> Option<Outgoing> {
         let mut inner = self.lock();
@@ -245,14 +244,14 @@ impl Archives {
         Some(Outgoing { to: message.to, term: message.term, sender, _pin: pin, number: open.number })
     }
 
-    /// False: it was closed meanwhile.
+    /// Records progress. Returns `false` if the snapshot has been closed.
     fn moved(&self, outgoing: &Outgoing, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let same = inner.open.get_mut(&outgoing.to).filter(|open| open.number == outgoing.number);
         same.map(|open| open.moved_ms = now_ms).is_some()
     }
 
-    /// Takes an answer of the follower.
+    /// Handles a response from the follower.
     #[must_use]
     pub fn hear(&self, outgoing: &mut Outgoing, answer: ToSender, now_ms: u64) -> Heard {
         match outgoing.sender.hear(answer) {
@@ -263,13 +262,13 @@ impl Archives {
         }
     }
 
-    /// Whether it is worth another connection.
+    /// Returns whether the snapshot is still open, and so worth reconnecting for.
     #[must_use]
     pub fn is_open(&self, outgoing: &Outgoing) -> bool {
         self.lock().open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number)
     }
 
-    /// False: it was closed before.
+    /// Returns `false` if the snapshot was already closed.
     fn close(&self, outgoing: &Outgoing, delivered: bool, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let same = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
@@ -280,9 +279,11 @@ impl Archives {
         same && inner.open.remove(&outgoing.to).is_some()
     }
 
-    /// Closes what does not move, and everything if this member does not lead. Raft is to be told of each. `followers`:
-    /// those that were heard of lately, and what each is known to hold. To be called again and again: a follower that has
-    /// everything that was committed at the look before is level.
+    /// Closes stalled snapshots, or all of them if this member is not the leader. Returns their followers, to report to
+    /// Raft.
+    ///
+    /// `followers` lists the recently active followers and their match indexes. Call this periodically: a follower has
+    /// caught up once it reaches the commit index of the previous call.
     #[must_use]
     pub fn look(&self, standing: &Standing, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
@@ -300,7 +301,7 @@ impl Archives {
         closed
     }
 
-    /// How much history may go, of what is durably compacted.
+    /// Returns the revision up to which history may be dropped, given the durably compacted one.
     #[must_use]
     pub fn floor(&self, compacted: Revision) -> Revision {
         let inner = self.lock();
@@ -308,7 +309,7 @@ impl Archives {
         inner.live().chain(backups).map(|pin| pin.compacted).fold(compacted, Revision::min)
     }
 
-    /// From the reclaim thread, now and then.
+    /// Sets whether the pinned log is near its limit. Called periodically by the reclaim thread.
     pub(super) fn press(&self, pressed: bool) {
         self.pressed.store(pressed, Relaxed);
     }
@@ -317,14 +318,14 @@ impl Archives {
         self.pressed.load(Relaxed)
     }
 
-    /// Whether a follower may take its time with putting an archive in: clients write whom it could disturb, and the log that it
-    /// needs afterwards is kept for it and far from its bound.
+    /// Returns whether a follower may throttle its install: clients are writing, and the log that it needs next is
+    /// pinned and well below the limit.
     pub(super) fn may_rest(&self, follower: MemberId) -> bool {
         let inner = self.lock();
         inner.written && inner.delivered.contains_key(&follower) && !self.is_pressed()
     }
 
-    /// The log behind this entry is needed.
+    /// Returns the lowest index after which the log is pinned.
     #[must_use]
     pub fn lowest(&self) -> Option<LogIndex> {
         let inner = self.lock();
@@ -339,7 +340,7 @@ impl Inner {
     }
 }
 
-/// The way of connections to archives, in both directions.
+/// The entry point for outgoing and incoming snapshot connections.
 pub struct ArchiveDoor<I: LogIo = RealIo> {
     staging: Arc<Mutex<Staging<I>>>,
     shared: Arc<Shared>,
@@ -357,8 +358,8 @@ impl<I: LogIo> ArchiveDoor<I> {
         Self { staging, shared, events }
     }
 
-    /// Carries an archive over one connection. True: nothing more is to be done for it; false: the connection broke, and
-    /// another one goes on.
+    /// Sends a snapshot over one connection. Returns `true` if the transfer is over, or `false` if the connection broke
+    /// and the caller should reconnect.
     pub fn give(&self, outgoing: &mut Outgoing, pipe: &mut Giving) -> bool {
         let archives = &self.shared.archives;
         if !pipe.send(outgoing.begin()) {
@@ -367,8 +368,8 @@ impl<I: LogIo> ArchiveDoor<I> {
         let mut pace = Pace::new(REST).at_least(LEAST_RATE, CHUNK_BYTES);
         let mut writes = Writes::behind(self.shared.applied());
         while let Some(answer) = pipe.receive(PATIENCE) {
-            // At an end that is slow the answer was waited for, here the chunks were made: both are the archive's time.
-            // Where nobody writes nobody is disturbed.
+            // Both waiting for a slow receiver and building chunks count as work time. Without client writes there is
+            // no need to pause.
             pace.rest(writes.have_ceased(self.shared.applied(), Instant::now()) || archives.is_pressed());
             if self.handle_response(outgoing, answer) != Heard::GoesOn {
                 return true;
@@ -396,10 +397,10 @@ impl<I: LogIo> ArchiveDoor<I> {
         self.shared.archives.is_open(outgoing)
     }
 
-    /// Takes what comes over one connection, until it ends or nothing more is wanted.
+    /// Receives a snapshot until the connection ends or no more data is needed.
     ///
     /// # Errors
-    /// Final: the member has to stop.
+    /// Any error is fatal to the member.
     pub fn take(&self, pipe: &mut Taking) -> Result<(), StagingFailed> {
         let from = pipe.member();
         receive(pipe, |incoming, frame| self.handle_frame(from, incoming, frame), || self.shared.is_stopping())
@@ -444,19 +445,20 @@ pub(super) fn receive(
     Ok(())
 }
 
-/// One connection on which an archive comes.
+/// The state of one incoming snapshot connection.
 #[derive(Default)]
 pub struct Incoming {
     begun: Option<(Session, Term, ArchiveMeta)>,
 }
 
 impl Incoming {
-    /// Takes a frame; `begin` decides whether the archive is wanted. None: the frame makes no sense here, and the
-    /// connection is of no more use. Whoever hears [`ToSender::Staged`] acts upon [`Incoming::archive`] before the answer
-    /// leaves.
+    /// Handles a frame and returns the response. `begin` decides whether to accept the snapshot.
+    ///
+    /// Returns `None` for an out-of-order frame, after which the connection is unusable. On [`ToSender::Staged`], the
+    /// caller must act on [`Incoming::archive`] before responding.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn take<I: LogIo>(
         &mut self,
         staging: &mut Staging<I>,
@@ -474,14 +476,14 @@ impl Incoming {
         })
     }
 
-    /// Which archive comes, and the term of the leader that sends it.
+    /// Returns the incoming snapshot's metadata and the sending leader's term.
     #[must_use]
     pub fn archive(&self) -> Option<(ArchiveMeta, Term)> {
         self.begun.as_ref().map(|(_, term, meta)| (meta.clone(), *term))
     }
 }
 
-/// Raft's message for an archive that is staged here, as the leader of `term` sent it.
+/// Builds the Raft message for a staged snapshot, as if sent by the leader of `term`.
 #[must_use]
 pub fn snapshot_message(from: MemberId, to: MemberId, term: Term, archive: &ArchiveMeta) -> Message {
     let message = Message::new(MessageKind::Snapshot, from, to, term);

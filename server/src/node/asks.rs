@@ -1,11 +1,11 @@
-//! Questions about leases on their way to the leader, which alone keeps the time.
+//! Forwards lease queries to the leader, the only member that tracks deadlines.
 //!
-//! Unlike a proposal a question may be asked twice: a renewal only moves a deadline later. So it is asked again when
-//! another leader is known, and when no answer came in time. An answer counts only if it came soon after its question:
-//! the deadline was moved some time in between, and the client counts from when it hears of it. `lease::Expiry` gives
-//! renewed leases this time on top ([`fresh_ms`]), so that no lease runs out earlier than its client was told.
+//! Unlike a proposal, a query is safe to repeat, since a renewal only extends a deadline. It is resent after a leader
+//! change or a timeout. A late response is discarded, because the client counts the TTL from when it receives the
+//! response. `lease::Expiry` adds the allowed delay ([`fresh_ms`]) to each renewal, so no lease expires earlier than
+//! its client expects.
 //!
-//! *Bounds.* Each waits in a slot of a mailbox; it is forgotten when its handler is told that its time is over.
+//! Each pending query occupies a mailbox slot, and is dropped when its request times out.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,10 @@ use super::{
 };
 use crate::types::{MemberId, Term};
 
-/// How old an answer may be, and after which silence it is asked again: half an election timeout, which is long for a
-/// network over which leaders can be elected, and what a new leader gives every lease on top is twice as much.
+/// Returns the maximum age of a response, which is also the retry interval.
+///
+/// Half an election timeout is ample on a network that can elect leaders, and a new leader extends every lease by twice
+/// as much.
 #[must_use]
 pub fn fresh_ms(election_ms: u64) -> u64 {
     election_ms / 2
@@ -27,17 +29,17 @@ pub fn fresh_ms(election_ms: u64) -> u64 {
 struct Waiting {
     ask: LeaseAsk,
     since_ms: u64,
-    /// When it was asked last, and whom.
+    /// When the query was last sent, and to which leader.
     asked: Option<(u64, (MemberId, Term))>,
 }
 
-/// The questions of this member's handlers.
+/// This member's pending lease queries.
 #[derive(Debug)]
 pub(super) struct Asks {
     timeout_ms: u64,
     fresh_ms: u64,
     waiting: BTreeMap<Ticket, Waiting>,
-    /// Nothing is to be asked again before.
+    /// No retry is due before this time.
     look_ms: u64,
     leader: Option<(MemberId, Term)>,
 }
@@ -54,7 +56,7 @@ impl Asks {
         }
     }
 
-    /// What is to be asked now, and whom.
+    /// Returns the leader and the queries to send to it now.
     pub(super) fn due(&mut self, now_ms: u64, leader: Option<(MemberId, Term)>) -> Option<(MemberId, Vec<LeaseAsk>)> {
         if leader != self.leader {
             self.leader = leader;
@@ -86,7 +88,7 @@ impl Asks {
         (!due.is_empty()).then_some((to.0, due))
     }
 
-    /// What the leader said, for the handlers that still wait.
+    /// Passes the leader's responses to the handlers that are still waiting.
     pub(super) fn answered(
         &mut self,
         now_ms: u64,

@@ -1,4 +1,4 @@
-//! The whole state for somebody outside: made by a thread that gives way to clients, no faster than it is taken.
+//! Streams a backup of the whole state from a low-priority thread, no faster than the client reads it.
 
 use std::{
     io::{self, BufWriter, Write},
@@ -27,33 +27,35 @@ const PIECE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
-    /// A saved archive (`snapshot`).
+    /// Conclave's snapshot format (`snapshot`).
     Archive,
-    /// etcd's file (`etcd_file`).
+    /// etcd's snapshot format (`etcd_file`).
     Etcd,
 }
 
 impl BackupFormat {
-    /// Nobody waits for a backup, and who reads it may be a program on the same machine, which gives way to nobody. So while clients
-    /// write it rests so many times as long as it works; with once as long their p99 was 1.8 times the quiet one (`make changes`).
+    /// Returns the throttle that applies while clients write.
+    ///
+    /// A backup is not urgent, and its reader may run on the same machine at normal priority. So it pauses several
+    /// times as long as it works. A 1:1 ratio raises write p99 by a factor of 1.8 (`make changes`).
     fn pace(self) -> Pace {
         match self {
             Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2, PIECE_BYTES),
-            // The state is read twice for it.
+            // This format reads the state twice.
             Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE, PIECE_BYTES),
         }
     }
 }
 
-/// The state as it was published at one moment. Dropping it ends the work.
+/// A stream of the state at one point in time. Dropping it cancels the backup.
 pub struct Backup {
     pub revision: Revision,
-    /// Each with how many bytes are left in front of the digest; of an archive that is an estimate.
+    /// Chunks, each with the bytes remaining before the digest. For Conclave's format this is an estimate.
     pub pieces: mpsc::Receiver<(Bytes, u64)>,
 }
 
 impl Backup {
-    /// `estimate`: bytes of the store. None: too many are being read.
+    /// Starts a backup of a store of about `estimate` bytes. Returns `None` if too many are running.
     pub(super) fn begin(shared: &Arc<Shared>, format: BackupFormat, estimate: u64) -> Option<Self> {
         let (view, point, pin) = shared.archives.backup(&shared.published)?;
         let (to, pieces) = mpsc::channel(1);
@@ -71,7 +73,7 @@ impl Backup {
     }
 }
 
-/// Fails when the reader is gone.
+/// The sending side of a backup. Writes fail once the reader is gone.
 struct Outlet {
     to: mpsc::Sender<(Bytes, u64)>,
     left: u64,
@@ -119,7 +121,7 @@ impl Outlet {
         Ok(())
     }
 
-    /// Not when the reader is gone: this holds the place of another backup until it ends.
+    /// Pauses if clients are writing. Skips the pause once the reader is gone, to free the backup slot sooner.
     fn rest(&mut self) {
         self.pace.rest(self.writes.have_ceased(self.shared.applied(), Instant::now()) || self.to.is_closed());
     }

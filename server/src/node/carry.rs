@@ -1,7 +1,7 @@
-//! The threads that carry archives: each transfer has one for as long as it lasts, since it waits for disks and for the
-//! other member. What they do is decided by [`ArchiveDoor`] and the structs behind it.
+//! Runs each snapshot transfer on its own thread, since it blocks on disk and on the peer. The logic is in
+//! [`ArchiveDoor`].
 //!
-//! Bounds: outgoing transfers by the archives that may be open, incoming ones by [`MAX_INCOMING`].
+//! Outgoing transfers are bounded by the limit on open snapshots, and incoming ones by [`MAX_INCOMING`].
 
 use std::{
     io,
@@ -20,19 +20,19 @@ use super::{
     transport::Transport,
 };
 
-/// Before another connection is tried: a follower that starts again takes about as long.
+/// Delay before reconnecting, about the time a follower needs to restart.
 const PAUSE: Duration = Duration::from_millis(500);
-/// There is one slot for what comes; a second connection is a newer leader's, or the first one's replacement, and a third
-/// may overlap with both while they end.
+/// Maximum incoming connections. There is one staging slot, but a reconnect or a newer leader adds a second connection,
+/// and a third may overlap while those close.
 const MAX_INCOMING: usize = 3;
 
-/// Starts the thread of each direction. They end when the queue is closed, and when no transport is left; without a
-/// transfer they hold nothing of the member, so that a stopped one lets go of its store at once.
+/// Starts one dispatcher thread per direction. They exit when the queue closes and the transport is dropped,
+/// respectively. While idle they hold only weak references, so a stopped member releases its store immediately.
 pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, transport: &Transport) -> io::Result<()> {
     let (out_door, queue, out) = (Arc::downgrade(door), Arc::clone(outgoing), transport.clone());
     spawn("archives-out", move || {
         let mut all = Vec::new();
-        // Blocks until something comes; `Closed` and `Nothing` both come with nothing only at the end.
+        // Without a timeout, this returns no items only at shutdown.
         while queue.take(&mut all, None) == super::queue::Taken::Some {
             for outgoing in all.drain(..) {
                 let (door, transport) = (Weak::clone(&out_door), out.clone());
@@ -51,7 +51,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
     let (door, running) = (Arc::downgrade(door), Arc::new(AtomicUsize::new(0)));
     spawn("archives-in", move || {
         while let Some(pipe) = incoming.blocking_recv() {
-            // What is not taken is dropped: its sender comes again.
+            // Drop excess connections; the sender retries.
             let Some(door) = door.upgrade().filter(|_| running.load(Relaxed) < MAX_INCOMING) else { continue };
             running.fetch_add(1, Relaxed);
             let running = Arc::clone(&running);

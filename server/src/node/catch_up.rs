@@ -1,4 +1,4 @@
-//! What the driver remembers of archives and of followers that trail: small states, each with one rule.
+//! Small state machines with which the driver tracks snapshots and lagging followers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,25 +8,25 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// What raft made of an archive that was staged.
+/// Raft's decision on a staged snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It will come as [`super::Effects::install`] once the log is durable that begins behind it.
+    /// It will appear in [`super::Effects::install`] once the log restarted after it is durable.
     Accepted(ArchiveMeta),
-    /// It is of no use any more, and can go.
+    /// It is not needed and can be deleted.
     Ignored(ArchiveMeta),
 }
 
-/// The archive that raft took last, on its way into the state.
+/// Install progress of the last snapshot that Raft accepted.
 #[derive(Debug, Default)]
 pub(super) enum Accepted {
     #[default]
     None,
-    /// The step with this number, which begins the log anew, is not durable yet.
+    /// Step `number`, which restarts the log, is not yet durable.
     Pending { number: u64, archive: ArchiveMeta },
-    /// The log begins behind it; the apply thread is to be told.
+    /// The log now starts after the snapshot. The apply thread must be notified.
     Durable { archive: ArchiveMeta },
-    /// The apply thread puts it in, or has done so.
+    /// The apply thread is installing it, or has finished.
     Installing { up_to: LogIndex },
 }
 
@@ -40,7 +40,7 @@ impl Accepted {
         matches!(self, Self::Pending { .. })
     }
 
-    /// Whether an archive was taken that is not in the state yet, which has applied `applied`.
+    /// Returns whether an accepted snapshot is not yet installed, given the applied index.
     pub(super) fn is_under_way(&self, applied: LogIndex) -> bool {
         match self {
             Self::None => false,
@@ -49,7 +49,7 @@ impl Accepted {
         }
     }
 
-    /// What raft was told is applied, because an archive brought it.
+    /// Returns the index reported to Raft as applied because of a snapshot.
     pub(super) fn up_to(&self) -> LogIndex {
         match self {
             Self::None => LogIndex(0),
@@ -58,7 +58,7 @@ impl Accepted {
         }
     }
 
-    /// All steps up to this one are durable. The archive's index, if its own step is now.
+    /// Records that steps up to `durable` are durable. Returns the snapshot's index if its step just became durable.
     pub(super) fn persisted(&mut self, durable: u64) -> Option<LogIndex> {
         let Self::Pending { number, archive } = self else { return None };
         if durable < *number {
@@ -77,14 +77,15 @@ impl Accepted {
     }
 }
 
-/// Appends that wait until this member has applied more: as many as raft has under way to a follower.
+/// Maximum deferred appends. Equals Raft's in-flight limit per follower.
 const MAX_BACKLOG: usize = 64;
-/// Bytes of their entries. What a leader holds in memory and may send at once to a follower that is a little behind, and
-/// as much again.
+/// Maximum bytes of deferred entries: twice the amount that a leader keeps in memory and may send at once.
 const MAX_BACKLOG_BYTES: usize = 16 << 20;
 
-/// Appends that came while too much was committed and not applied. They wait in order instead of being dropped: their
-/// leader would have to send all of it again, and only after a rejection. It is slowed down by not hearing of them.
+/// Appends deferred, in order, while too many committed entries are unapplied.
+///
+/// Dropping them would force the leader to resend everything after a rejection. The delayed acknowledgements slow it
+/// down instead.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     messages: VecDeque<Message>,
@@ -100,7 +101,7 @@ impl Backlog {
         self.messages.is_empty()
     }
 
-    /// What finds no room is dropped: raft notices when what follows does not fit, and sends again.
+    /// Queues a message, or drops it if the queue is full. Raft detects the gap and resends.
     pub(super) fn put(&mut self, message: Message) {
         let size = Self::size(&message);
         if self.messages.len() < MAX_BACKLOG && (self.is_empty() || self.bytes + size <= MAX_BACKLOG_BYTES) {
@@ -116,13 +117,13 @@ impl Backlog {
     }
 }
 
-/// A follower that was not heard of for so long gets an archive when it comes back: long enough for a machine to start
-/// again, or for a member to be moved.
+/// A follower that is silent this long no longer holds back log truncation. Long enough to reboot a machine or move a
+/// member.
 const ALIVE_MS: u64 = 120_000;
-/// Senders that are remembered. More than any membership; a crowd of strangers only makes the log shorter.
+/// Maximum senders tracked, more than any cluster has. A flood of unknown senders can only shorten log retention.
 const MAX_HEARD: usize = 64;
 
-/// When each other member was heard of last.
+/// When each peer last sent a message.
 #[derive(Debug, Default)]
 pub(super) struct Followers(BTreeMap<MemberId, u64>);
 
@@ -141,14 +142,14 @@ impl Followers {
         self.alive(matched, now_ms).map(|(_, matched)| matched.next()).min()
     }
 
-    /// Those that were heard of lately.
+    /// Returns the recently active followers.
     pub(super) fn alive(
         &self,
         matched: impl Iterator<Item = (MemberId, LogIndex)>,
         now_ms: u64,
     ) -> impl Iterator<Item = (MemberId, LogIndex)> {
         let alive = move |member| self.0.get(&member).is_some_and(|heard_ms| now_ms < heard_ms + ALIVE_MS);
-        // Of a follower that is not matched at all nothing is known yet.
+        // A match index of 0 means that the follower's position is not known yet.
         matched.filter(move |(member, matched)| alive(*member) && *matched > LogIndex(0))
     }
 }

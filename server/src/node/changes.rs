@@ -1,11 +1,10 @@
-//! Proposals that change the membership, on the leader: one at a time, in order.
+//! Queues membership changes on the leader and proposes them one at a time, in order.
 //!
-//! Raft takes one change at a time and lets another one vanish, so they wait here until it would take them. They come as
-//! any proposal does, of this member's clients or forwarded, and what was said of those holds here: a proposal is in one
-//! place at a time. When this member stops leading, what waits is parked with its other proposals and goes to the next
-//! leader; it was never appended here.
+//! Raft silently drops a change while another is pending, so changes wait here. Like any local or forwarded proposal, a
+//! change is held in only one place at a time. If leadership is lost, the queued changes, which were never appended,
+//! are parked with the other proposals for the next leader.
 //!
-//! *Bounds.* [`MAX_WAITING`] changes, each for as long as a client waits.
+//! At most [`MAX_WAITING`] changes are queued, each until its request times out.
 
 use std::collections::VecDeque;
 
@@ -19,7 +18,7 @@ use prost::{
 use super::drive::Proposal;
 use crate::{error::Error, node::Ticket, state};
 
-/// People and their tools change a membership; more than these at once are a mistake.
+/// Maximum queued changes. They come from operators and their tools, so more indicate a mistake.
 const MAX_WAITING: usize = 64;
 
 #[derive(Debug)]
@@ -28,7 +27,7 @@ struct Waiting {
     since_ms: u64,
 }
 
-/// See the top of this file.
+/// The queue of pending membership changes.
 #[derive(Debug)]
 pub(super) struct Changes {
     timeout_ms: u64,
@@ -52,7 +51,7 @@ impl Changes {
         }
     }
 
-    /// The next one, if its client still waits for it.
+    /// Returns the next change without removing it. Rejects those that have timed out.
     pub(super) fn next(&mut self, now_ms: u64, rejected: &mut Vec<(Ticket, Error)>) -> Option<Proposal> {
         while let Some(Waiting { proposal, since_ms }) = self.waiting.front() {
             if now_ms < since_ms + self.timeout_ms {
@@ -64,19 +63,19 @@ impl Changes {
         None
     }
 
-    /// The next one was taken by raft.
+    /// Removes the next change after Raft accepted it.
     pub(super) fn taken(&mut self) {
         self.waiting.pop_front();
     }
 
-    /// All that wait, because this member does not lead any more.
+    /// Drains the queue after leadership is lost.
     pub(super) fn give_back(&mut self) -> Vec<Proposal> {
         self.waiting.drain(..).map(|waiting| waiting.proposal).collect()
     }
 }
 
-/// Whether these bytes, which are an entry's, hold a command that changes raft's membership. Every proposal is looked at
-/// like this, so only those whose command has one of the numbers is decoded.
+/// Returns whether an encoded entry changes Raft's membership. This runs on every proposal, so it checks the command's
+/// field number before decoding.
 pub(super) fn is_change(data: &[u8]) -> bool {
     command_number(data).is_some_and(|number| number >= FIRST_NUMBER)
         && entry::Entry::decode(data).is_ok_and(|entry| {
@@ -84,10 +83,10 @@ pub(super) fn is_change(data: &[u8]) -> bool {
         })
 }
 
-/// Below this no command changes the membership; a lower bound is enough, for decoding decides.
+/// No command with a lower field number changes the membership. A lower bound suffices, since decoding decides.
 const FIRST_NUMBER: u32 = 20;
 
-/// The highest field number that stands in the entry's commands.
+/// Returns the highest field number in the entry's commands.
 fn command_number(mut data: &[u8]) -> Option<u32> {
     const COMMAND: u32 = 2;
     let mut highest = None;

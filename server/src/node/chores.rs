@@ -1,8 +1,10 @@
-//! What a member proposes by itself, unasked: its name, what it is able to do, its alarm; and as leader what ran out, what
-//! may be forgotten and what all agree upon.
+//! Generates housekeeping proposals.
 //!
-//! It is looked at every [`super::keeper::LOOK_MS`] by the raft thread. What is proposed as leader carries the term and
-//! counts in no other one; what any member says of itself is true whoever leads, so it goes to the leader like a client's.
+//! Every member publishes its name, capabilities and alarms. The leader also proposes compactions and version
+//! decisions.
+//!
+//! The Raft thread polls this periodically. A leader's proposals are valid only in its term. A member's proposals about
+//! itself are valid under any leader, and are forwarded like a client's.
 
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 
@@ -17,22 +19,22 @@ use crate::{
     types::MemberId,
 };
 
-/// An alarm that was proposed may be lost with a leader; and one that was disarmed is raised again while it is true, which
-/// an operator should be able to see.
+/// Minimum interval between alarm proposals. A proposal may be lost with a leader, and an operator should be able to
+/// see a disarmed alarm being raised again while its cause persists.
 const ALARM_MS: u64 = 1_000;
 
-/// See the top of this file.
+/// Decides which housekeeping proposals are due.
 pub struct Chores {
     publisher: Publisher,
     versions: Versions,
     compactor: Option<Compactor>,
     alarm_ms: u64,
-    /// Who was found to differ, until the alarm stands.
+    /// The alarm for a diverged member, until it is active.
     corrupt: Option<Alarm>,
 }
 
 impl Chores {
-    /// `level`: the highest feature level that its program understands.
+    /// `level` is the highest feature level that this binary supports.
     #[must_use]
     pub fn new(
         member: MemberId,
@@ -63,7 +65,8 @@ impl Chores {
         said
     }
 
-    /// What it says as leader. To be called by every member, for what a leader must know from before.
+    /// Returns the proposals due as leader. Followers must call this too, to record the history that they will need as
+    /// leader.
     pub fn of_leader(&mut self, now_ms: u64, published: &Published, leading: bool) -> Vec<Kind> {
         let view = published.load_full();
         let due = self.compactor.as_mut().and_then(|compactor| compactor.look(now_ms, view.position, leading));

@@ -1,11 +1,13 @@
-//! Automatic compaction: when to forget history, and up to where. A clockwork; the leader proposes what it says.
+//! Schedules automatic compactions, which the leader proposes.
 //!
-//! Both modes are etcd's. *By time*: the revision is noted ten times a retention (ten times an hour, if that is longer than
-//! an hour); a compaction goes to what was noted one retention ago, for the first time after one retention and then once
-//! each retention, or each hour. *By revisions*: every five minutes, to the current revision less the retention.
+//! Both modes follow etcd:
 //!
-//! Every member notes revisions, so that a new leader goes on where the old one stopped. A compaction counts only in the
-//! term in which it was proposed, and no member compacts what it has not applied.
+//! - Periodic: samples the revision ten times per period, which is the retention or one hour, whichever is shorter.
+//!   Compacts to the sample from one retention ago, first after one retention and then once per period.
+//! - By revision: every five minutes, compacts to the current revision minus the retention.
+//!
+//! Every member takes samples, so a new leader continues where the old one stopped. A compaction is valid only in the
+//! term in which it was proposed, and never covers unapplied revisions.
 
 use std::collections::VecDeque;
 
@@ -20,19 +22,19 @@ const REVISIONS_MS: u64 = 300_000;
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// That of so many milliseconds.
+    /// Keeps history for this long.
     Periodic { retention_ms: u64 },
-    /// So many revisions.
+    /// Keeps this many revisions.
     Revisions { retention: i64 },
 }
 
 #[derive(Debug)]
 pub(super) struct Compactor {
     mode: AutoCompaction,
-    /// What the revision was, oldest first; as many as a retention has.
+    /// Revision samples covering one retention, oldest first.
     noted: VecDeque<Revision>,
     next_ms: Option<u64>,
-    /// When the last compaction was done; first, when noting began.
+    /// Time of the last compaction or, initially, of the first sample.
     done_ms: u64,
     done: Revision,
     /// A retention must pass before the first compaction, an hour at most before the next ones.
@@ -46,7 +48,7 @@ impl Compactor {
         Self { mode, noted: VecDeque::new(), next_ms: None, done_ms: 0, done: Revision(0), first: true, proposed: None }
     }
 
-    /// To be called often. A leader is told what to compact to when that is due.
+    /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
     pub(super) fn look(&mut self, now_ms: u64, at: Position, leading: bool) -> Option<Revision> {
         let next_ms = *self.next_ms.get_or_insert_with(|| {
             self.done_ms = now_ms;
@@ -62,7 +64,7 @@ impl Compactor {
             return None;
         }
         self.next_ms = Some(now_ms + interval_ms(self.mode));
-        // What was proposed an interval ago and did not happen was lost with a leader; it is due again.
+        // A proposal still unapplied after an interval was lost with a leader, so it is due again.
         self.proposed = None;
         let due = match self.mode {
             AutoCompaction::Periodic { retention_ms } => self.by_time(now_ms, retention_ms, at.revision),
@@ -96,7 +98,7 @@ fn interval_ms(mode: AutoCompaction) -> u64 {
 mod tests {
     use super::*;
 
-    /// One revision a second; what the leader compacts to is done at once. Returns (second, revision).
+    /// Simulates one revision per second with instant compactions. Returns each compaction's second and revision.
     fn run(mode: AutoCompaction, seconds: u64, leading: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
         let mut compactor = Compactor::new(mode);
         let mut compacted = Revision::NEVER;
@@ -114,7 +116,7 @@ mod tests {
     #[test]
     fn by_time() {
         let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
-        // 10 min: noted each minute, compacted each 10 min to what was 10 min before.
+        // 10 min: sample every minute, and compact every 10 min to the sample from 10 min earlier.
         assert_eq!(run(minutes(10), 1_900, |_| true), [(600, 1), (1_200, 541), (1_800, 1_141)]);
         // 2 h: for the first time after 2 h, then each hour.
         let found = run(minutes(120), 5 * 3_600, |_| true);
@@ -143,7 +145,7 @@ mod tests {
         let at = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
         let found: Vec<_> = (0..14).filter_map(|s| compactor.look(s * 1_000, at(s.cast_signed() + 1), true)).collect();
         assert_eq!(found, [Revision(1), Revision(1), Revision(2), Revision(3)]);
-        // Somebody else compacted further: there is nothing to do.
+        // A manual compaction went further, so nothing is due.
         let at = Position { revision: Revision(15), compacted: Revision(15) };
         assert_eq!(compactor.look(14_000, at, true), None);
     }

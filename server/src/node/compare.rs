@@ -1,11 +1,11 @@
-//! Members compare what they made of the same entries, all the time.
+//! Continuously compares the results of apply between members.
 //!
-//! Applying an entry gives a digest of what it wrote and what that replaced (`state::Applied::digest`). Each member adds them up
-//! ([`Digests`]), and asks the others for their sum over the stretch that it has not compared yet ([`Comparing`]). A sum over
-//! a stretch needs no common beginning, so nothing is stored, and a member that starts or takes an archive joins in at once.
+//! Applying an entry yields a digest of the data written and replaced (`state::Applied::digest`). Each member keeps
+//! running sums ([`Digests`]) and requests its peers' sums for the range not yet compared ([`Comparing`]). Range sums
+//! need no common origin, so nothing is persisted, and a member can take part right after a restart or snapshot.
 //!
-//! A member judges only itself, and is wrong only if a majority of the voters agree on something else: so a majority never
-//! gives its state up. What no entry touches is not compared here (`scrub`, `--corrupt-check-time`).
+//! A member checks only itself, and has diverged only if a majority of voters agree on a different sum. A majority
+//! therefore never discards its state. Data that no entry touches is left to `scrub` and `--corrupt-check-time`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,12 +15,12 @@ use super::{
 };
 use crate::types::{LogIndex, MemberId, Term};
 
-/// Entries whose sums are kept: two megabytes, and some seconds at full speed.
+/// Number of sums kept: 2 MiB, or a few seconds at full load.
 const KEPT: usize = 1 << 18;
 const ASK_MS: u64 = 250;
-/// For so long answers are waited for.
+/// How long a round waits for responses.
 const PATIENCE_MS: u64 = 5_000;
-/// Who answered so lately is well.
+/// A peer that responded within this time is considered healthy.
 const LATELY_MS: u64 = 4 * ASK_MS;
 
 /// Running sums of the digests of the last entries.
@@ -36,7 +36,7 @@ impl Digests {
         Self { last, sums: [0].into() }
     }
 
-    /// Behind a gap, and behind an entry without a digest, it begins anew.
+    /// Adds an entry's digest. A gap or a missing digest resets the sums.
     pub(super) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
         let Some(digest) = digest.filter(|_| index == self.last.next()) else { return *self = Self::behind(index) };
         if self.sums.len() == KEPT {
@@ -55,7 +55,7 @@ impl Digests {
         Some(at(last)?.wrapping_sub(at(after)?))
     }
 
-    /// None: it has not come so far, and will be asked again.
+    /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
     pub(super) fn answer(&self, ask: &Message) -> Option<Message> {
         let (after, _) = ask.stretch().filter(|_| ask.index <= self.last)?;
         let sum = self.sum(after, ask.index);
@@ -64,16 +64,16 @@ impl Digests {
     }
 }
 
-/// What came of a stretch.
+/// The result of comparing a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// A majority has what this member has.
+    /// A majority agrees with this member.
     Same,
-    /// Too few could say, and none of them has anything else.
+    /// Too few voters supplied a sum, and none disagrees.
     Unknown,
-    /// Some have something else, and nobody has a majority.
+    /// Some voters disagree, and no sum has a majority.
     Disputed,
-    /// A majority agrees on something else.
+    /// A majority agrees on a different sum.
     Outvoted,
 }
 
@@ -82,11 +82,11 @@ struct Round {
     after: LogIndex,
     last: LogIndex,
     since_ms: u64,
-    /// This member's among them.
+    /// Includes this member's sum.
     sums: BTreeMap<MemberId, Option<u64>>,
 }
 
-/// One member's questions.
+/// Runs one member's comparison rounds.
 #[derive(Debug)]
 pub(super) struct Comparing {
     me: MemberId,
@@ -101,7 +101,8 @@ impl Comparing {
         Self { me, done: LogIndex(0), round: None, next_ms: 0, heard_ms: BTreeMap::new() }
     }
 
-    /// The questions that are due. They are asked of an empty stretch too: answers tell who is well.
+    /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
+    /// healthy.
     pub(super) fn ask(&mut self, now_ms: u64, term: Term, digests: &Digests, roster: &Roster) -> Vec<Message> {
         if now_ms < self.next_ms {
             return Vec::new();
@@ -123,7 +124,7 @@ impl Comparing {
         }
     }
 
-    /// Ends the round if it can be told what came of it: of the entries behind the first index, up to the second.
+    /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
     pub(super) fn judge(&mut self, now_ms: u64, roster: &Roster) -> Option<(LogIndex, LogIndex, Found)> {
         let round = self.round.as_ref()?;
         let mine = round.sums[&self.me];
@@ -142,7 +143,7 @@ impl Comparing {
         self.round.take().map(|round| (round.after, round.last, found))
     }
 
-    /// Whether a majority is well without this member.
+    /// Returns whether a majority is healthy without this member.
     pub(super) fn can_be_spared(&self, roster: &Roster) -> bool {
         roster.voters().filter(|voter| self.heard_ms.contains_key(voter)).count() >= roster.majority()
     }
@@ -152,14 +153,15 @@ impl Comparing {
 mod tests {
     use super::*;
 
-    /// Of a member that began behind an entry, and has applied up to another. Entry 7 came to `seventh`.
+    /// Builds digests for the entries after `behind` up to `last`. Entry 7 has the digest `seventh`.
     fn digests(behind: u64, last: u64, seventh: u32) -> Digests {
         let mut digests = Digests::behind(LogIndex(behind));
         (behind + 1..=last).for_each(|index| digests.add(LogIndex(index), Some(if index == 7 { seventh } else { 5 })));
         digests
     }
 
-    /// What the first of three finds at once, and when it has waited; and whether it could go.
+    /// Returns the result for the first of three members, immediately and after the timeout, and whether it can be
+    /// spared.
     fn found(others: [Digests; 2]) -> (Option<Found>, Option<Found>, bool) {
         let roster = Roster { members: (0..3).map(|id| (MemberId(id), Vec::new())).collect(), ..Roster::default() };
         let mut comparing = Comparing::new(MemberId(0));

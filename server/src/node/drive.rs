@@ -1,17 +1,17 @@
-//! One step of the member: what came in goes to raft, what raft wants done comes out. No thread, no clock, no disk.
+//! Drives Raft one step at a time, turning inputs into effects. Uses no thread, clock or disk.
 //!
-//! The raft thread and the simulator are the only callers, and all calls to [`super::core`] are in this file. What a
-//! step wants done must be done in this order, and by construction cannot be done in another:
+//! The Raft thread and the simulator are the only callers, and all calls to [`super::core`] are in this module. A
+//! step's effects must be executed in this order:
 //!
-//! 1. [`Effects::standing`] is published. It closes the door of local reads before a vote that could make another
-//!    leader leaves.
-//! 2. [`Effects::asked`] goes to the lease desk. It moves deadlines before the round that confirms the leader leaves.
-//! 3. [`Effects::send`] may leave at once: a leader's entries before its own sync (Raft thesis 10.2.1), and what promises
-//!    nothing.
-//! 4. [`Effects::persist`] goes to the log thread, in order. Its held messages come out only for the [`Persisted`] that
-//!    the log store makes after its sync.
-//! 5. [`Effects::install`] goes to the apply thread, and then [`Effects::committed`], in order. Raft hands out only what
-//!    this member has persisted, and an archive is installed only once the log that begins behind it is.
+//! 1. Publish [`Effects::standing`]. This disables local reads before sending a vote that could elect another leader.
+//! 2. Pass [`Effects::asked`] to the pending lease queries (the desk). This extends deadlines before sending the round
+//!    that confirms leadership.
+//! 3. Send [`Effects::send`] immediately. It holds a leader's entries, which need not wait for its own sync (Raft
+//!    thesis 10.2.1), and messages that depend on no durable state.
+//! 4. Pass [`Effects::persist`] to the log thread, in order. Its held messages are released only by the [`Persisted`]
+//!    that the log creates after syncing.
+//! 5. Pass [`Effects::install`] and then [`Effects::committed`] to the apply thread. Raft returns only locally
+//!    persisted entries, and a snapshot is installed only once the restarted log is durable.
 
 mod disk_space;
 mod hand_out;
@@ -54,39 +54,39 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// How often [`Input::Tick`] comes.
+/// Interval between [`Input::Tick`] events.
 pub const TICK_MS: u64 = 10;
 
-/// A follower lets entries wait while this many are committed but not applied, as etcd's leader refuses proposals at the
-/// same distance.
+/// A follower defers appends while more committed entries than this are unapplied. etcd's leader rejects proposals at
+/// the same lag.
 const MAX_UNAPPLIED: u64 = 5_000;
-/// The same for the bytes of entries held in memory, as long as applying gives some of them back: a quarter of what a
-/// leader may have uncommitted.
+/// The same limit in bytes of in-memory entries, enforced only while applying can free some. A quarter of a leader's
+/// uncommitted limit.
 const MAX_UNAPPLIED_BYTES: usize = 128 << 20;
 
-/// Questions of other members that wait for a round; above it they are dropped, and asked again later. Twice what the
-/// lease desk takes.
+/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. Twice the limit on
+/// pending lease queries.
 const MAX_READS: usize = 1 << 17;
 
-/// How a member stands for election.
+/// Election options.
 #[derive(Clone, Copy, Debug)]
 pub struct Elections {
-    /// For the first time nearly a timeout sooner.
+    /// Starts the first election almost one timeout sooner.
     pub early: bool,
-    /// It asks first whether it would be elected (thesis, 9.6). Without that, one that was cut off brings a later term along
-    /// when it is back, and whoever leads has to stand again.
+    /// Enables PreVote (Raft thesis, 9.6). Without it, a member returning from a partition has a higher term and forces
+    /// a new election.
     pub pre_vote: bool,
 }
 
-/// What a driver is made of.
+/// Settings of a [`Driver`].
 #[derive(Clone, Copy, Debug)]
 pub struct DriverConfig {
     pub member: MemberId,
-    /// Drawn anew at each start.
+    /// Chosen at random on each start.
     pub boot: u64,
     pub heartbeat_ms: u64,
     pub election_ms: u64,
-    /// How long a client waits for a proposal; one that found no leader for so long is not made at all.
+    /// How long a client waits for a proposal. One that finds no leader in this time is dropped.
     pub proposal_timeout_ms: u64,
     pub feed: FeedConfig,
     pub elections: Elections,
@@ -94,71 +94,71 @@ pub struct DriverConfig {
     pub seed: u64,
 }
 
-/// An encoded entry that somebody may wait for.
+/// An encoded entry, with the token of any request waiting for it.
 #[derive(Clone, Debug)]
 pub struct Proposal {
     pub ticket: Ticket,
     pub data: Bytes,
 }
 
-/// All that can make raft move. A new cause is a new variant.
+/// An event that can advance Raft.
 #[derive(Debug)]
 pub enum Input {
-    /// [`TICK_MS`] went by.
+    /// [`TICK_MS`] has elapsed.
     Tick,
     Message(Message),
     Propose(Vec<Proposal>),
-    /// Only if this member leads now: expiries and the like, which are true only in the term that made them.
+    /// Proposals valid only in the current term, such as expiries. Dropped unless this member leads.
     ProposeAsLeader(Vec<Bytes>),
-    /// These wait for a linearizable read.
+    /// Requests waiting for a linearizable read.
     Read(Vec<Ticket>),
-    /// What handlers want to know of leases.
+    /// Lease queries from local handlers.
     AskLeases(Vec<LeaseAsk>),
-    /// What the lease desk has to tell.
+    /// This leader's responses to lease queries.
     Told(Vec<Told>),
     Persisted(Persisted),
     Applied(LogIndex),
-    /// What became of an entry of raft's kind for changes of the membership. Comes for each of them, in order; until then
-    /// raft is told of nothing behind it.
+    /// The apply result of a configuration change. Arrives for each change in order, and Raft's applied index stays
+    /// below the change until then.
     Reconfigured {
         index: LogIndex,
         effect: Reconfigured,
     },
-    /// If this member leads.
+    /// Transfers leadership to the member, if this one leads.
     TransferLeader(MemberId),
-    /// If this member leads: to the voter that would lead best.
+    /// Transfers leadership to the best voter, if this member leads.
     Abdicate,
-    /// What was sent to the member lately may be lost.
+    /// Recent messages to the member may be lost.
     Unreachable(MemberId),
-    /// Nobody listens where the member was: its process has ended, or that is what it looks like from here.
+    /// Nothing is listening at the member's address, so its process has probably exited.
     Missed(MemberId),
-    /// These proposals did not leave: there is no connection.
+    /// These proposals were not sent because there is no connection.
     Unsent(Message),
-    /// A member's hello said where its log ends.
+    /// A peer reported its last log index in the handshake.
     PeerOffers {
         member: MemberId,
         last: LogIndex,
     },
-    /// What [`Effects::fetch`] asked for; fewer entries than that, or none, if there are no more.
+    /// The result of an [`Effects::fetch`]. May hold fewer entries than requested, or none.
     Fetched {
         fetch: Fetch,
         entries: Vec<LogEntry>,
     },
-    /// The archive that this snapshot message came with is staged here.
+    /// The snapshot for this message has been staged locally.
     ArchiveStaged(Message),
-    /// An archive is held open for a follower that needed one.
+    /// A snapshot was opened for a follower.
     ArchiveOffered {
         to: MemberId,
         archive: ArchiveMeta,
     },
-    /// The follower has the archive, or will not get it; it is not held open any more.
+    /// A snapshot transfer succeeded or failed, and the snapshot is closed.
     ArchiveSent {
         to: MemberId,
         ok: bool,
     },
 }
 
-/// Messages that may leave only once the batch they came with is durable.
+/// Messages that may be sent only once their batch is durable.
 #[derive(Debug, Default)]
 pub struct Held {
     number: u64,
@@ -166,17 +166,17 @@ pub struct Held {
 }
 
 impl Held {
-    /// Lets the messages go.
+    /// Releases the messages for sending.
     ///
     /// # Panics
-    /// If the proof is for an earlier batch: a promise would leave before what keeps it is on disk.
+    /// Panics if `persisted` is for an earlier batch, since the messages would acknowledge unsynced data.
     #[must_use]
     pub fn release(self, persisted: &Persisted) -> Vec<Message> {
         assert!(self.messages.is_empty() || persisted.ready() >= self.number, "held messages wait for their own sync");
         self.messages
     }
 
-    /// Takes up what was held by a later batch that shares this one's sync.
+    /// Adds the messages of a later batch that shares this one's sync.
     pub fn merge(&mut self, later: Self) {
         self.number = later.number;
         self.messages.extend(later.messages);
@@ -188,7 +188,7 @@ impl Held {
     }
 }
 
-/// For the log thread.
+/// A batch for the log thread, with the messages that wait for it.
 #[derive(Debug)]
 pub struct Persist {
     pub batch: LogBatch,
@@ -202,41 +202,42 @@ pub struct ConfirmedReads {
     pub tickets: Vec<Ticket>,
 }
 
-/// What a step wants done; the order is that of the fields.
+/// The actions requested by a step, to be executed in field order.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub standing: Standing,
     pub replay: Replay,
-    /// Of the leader that is the only member: reads need no round once this index is applied.
+    /// Set if the leader is the only member. Reads need no round once this index is applied.
     pub local_reads_from: Option<LogIndex>,
-    /// For the lease desk of this member, which leads. Each is among the reads that `reads` lets go later.
+    /// Lease queries for this leader to execute. Each is later confirmed through `reads`.
     pub asked: Vec<(Ticket, Asked)>,
     pub send: Vec<Message>,
     pub persist: Option<Persist>,
-    /// What became of the archive that was reported as staged.
+    /// Raft's decision on the staged snapshot.
     pub archive: Option<Verdict>,
-    /// The staged archive takes the place of the state, before anything of `committed` is applied.
+    /// The staged snapshot, to install before applying `committed`.
     pub install: Option<ArchiveMeta>,
     pub committed: Vec<LogEntry>,
-    /// If a heartbeat came: whether an archive may be put in with rests. Never on a voter, which quorums miss meanwhile.
+    /// Set after a heartbeat: whether a snapshot install may pause. Never true on a voter, which quorums need.
     pub may_rest: Option<bool>,
-    /// Followers that need an archive, and for which none is held open. Comes again while that is so.
+    /// Followers that need a snapshot opened. Repeated until one is.
     pub wants_archive: Vec<MemberId>,
-    /// Followers without raft that need a state, and how new it must be. Comes again while that is so.
+    /// Recovering members that need a snapshot, with its minimum index. Repeated while they need it.
     pub rescues: Vec<Rescue>,
     /// Entries on disk that followers need. Each of these is to be answered with [`Input::Fetched`], in any order.
     pub fetch: Vec<Fetch>,
     pub reads: Option<ConfirmedReads>,
-    /// Reads that got no index for as long as a client waits; nobody waits for them any more.
+    /// Reads that timed out without a read index.
     pub lapsed: Vec<Ticket>,
     pub rejected: Vec<(Ticket, Error)>,
-    /// What handlers wanted to know of leases.
+    /// Responses to local handlers' lease queries.
     pub told: Vec<(Ticket, Option<LeaseTime>)>,
-    /// Messages that no correct member sends, with the reason; they were not looked at.
+    /// Senders of rejected invalid messages, with the reasons.
     pub refused: Vec<(MemberId, &'static str)>,
-    /// Since when this member has heard of its leader without a break; as leader, of a quorum. None: it does not.
+    /// Since when this member has been continuously connected to its leader or, as leader, to a quorum. `None` if it is
+    /// not.
     pub connected_since_ms: Option<u64>,
-    /// This leader has begun to hand over, because of its disk.
+    /// This leader has started a leadership transfer because its disk is slow.
     pub too_slow: bool,
     /// There is more to do: call again at once, even without input.
     pub more: bool,
@@ -244,7 +245,7 @@ pub struct Effects {
     pub again_ms: Option<u64>,
 }
 
-/// A member's raft.
+/// Drives one member's Raft instance.
 pub struct Driver<Io: LogIo> {
     core: Core<Io>,
     reads: Reads,
@@ -253,17 +254,17 @@ pub struct Driver<Io: LogIo> {
     links: Links,
     member: MemberId,
     standing: Standing,
-    /// Something changed after the reads of a step were looked at.
+    /// The Raft status changed after the last step processed its reads.
     changed_late: bool,
     connected_since_ms: Option<u64>,
-    /// The last ticket of the lease desk.
+    /// The last token issued for a lease query or recovery round.
     desk_ticket: u64,
     /// First index of the term in which this member leads.
     term_begins: LogIndex,
     applied: LogIndex,
-    /// What raft was told of that.
+    /// The applied index last reported to Raft.
     told: LogIndex,
-    /// Changes of the membership that wait to be proposed, and those that were committed and are being applied.
+    /// Membership changes waiting to be proposed. `reconfiguring` holds the committed ones being applied.
     changes: Changes,
     reconfiguring: VecDeque<LogIndex>,
     withheld: Withheld,
@@ -277,7 +278,8 @@ pub struct Driver<Io: LogIo> {
     disk: SlowDisk,
     space: DiskSpace,
     transfer: Transfer,
-    /// The last step that went to the log thread, and the last one there was.
+    /// Number of the last step sent to the log thread. `durable` is the last one synced, and `taken` the last one
+    /// overall.
     submitted: u64,
     durable: u64,
     taken: u64,
@@ -286,7 +288,7 @@ pub struct Driver<Io: LogIo> {
     replay_target: Option<ReplayTarget>,
 }
 
-/// What a step's inputs bring to propose.
+/// The local and forwarded proposals among a step's inputs.
 #[derive(Default)]
 struct Brought {
     ours: Vec<Proposal>,
@@ -294,10 +296,10 @@ struct Brought {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    /// A sole voter stands for election at once: there is nobody to wait for.
+    /// Creates a driver. A sole voter campaigns immediately.
     ///
     /// # Errors
-    /// Says why raft cannot start from what was on disk.
+    /// Fails if Raft cannot start from the state on disk.
     pub fn new(config: DriverConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, String> {
         let ticks = |ms: u64| usize::try_from(ms.div_ceil(TICK_MS)).map_err(|_| format!("{ms} ms is too long"));
         let core_config = CoreConfig {
@@ -350,7 +352,7 @@ impl<Io: LogIo> Driver<Io> {
         })
     }
 
-    /// See the top of this file. `now_ms` never goes back.
+    /// Runs one step and returns its effects. `now_ms` must not decrease.
     pub fn drive(&mut self, now_ms: u64, inputs: impl IntoIterator<Item = Input>) -> Effects {
         let mut effects = Effects::default();
         let mut brought = Brought::default();
@@ -368,7 +370,7 @@ impl<Io: LogIo> Driver<Io> {
         }
         while !self.backlog.is_empty() && !self.is_behind() {
             let Some(message) = self.backlog.next() else { break };
-            // Who leads may have changed while it waited.
+            // The leader may have changed while the message was deferred.
             match self.core.admit(&message) {
                 Ok(()) if !self.accepted.is_pending() => self.core.step(message),
                 _ => {}
@@ -386,7 +388,7 @@ impl<Io: LogIo> Driver<Io> {
         }
         effects.committed = self.withheld.release(self.durable);
         let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
-        // Taking may have changed what is committed; look again so that what is published is the newest.
+        // `take` may have advanced the commit index, so refresh the published status.
         self.changed_late = self.look(&mut effects);
         effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
         effects.replay = self.replay(now_ms);
@@ -403,9 +405,8 @@ impl<Io: LogIo> Driver<Io> {
             Input::Tick => {
                 self.connected_since_ms = self.connected_since(now_ms);
                 self.supervise_transfer(now_ms);
-                // Until the log begins behind the archive, raft must neither stand for election nor be told to: it would
-                // look for entries that are gone. It is the time of one sync. And standing for election with unsynced
-                // entries is fatal in raft-rs when nobody else must vote.
+                // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
+                // discarded entries. raft-rs also panics if a sole voter campaigns with unsynced entries.
                 let unsynced = !self.standing.leading && self.standing.sole && self.durable < self.submitted;
                 if !self.accepted.is_pending() && !unsynced {
                     self.mourn(now_ms);
@@ -414,7 +415,7 @@ impl<Io: LogIo> Driver<Io> {
             }
             Input::ProposeAsLeader(commands) => {
                 if self.core.standing().leading && !commands.is_empty() {
-                    // A refusal needs no answer: whoever made them makes them again.
+                    // A rejection is harmless, because the proposer retries.
                     let _ = self.core.propose(commands.into_iter());
                 }
             }
@@ -457,7 +458,7 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// What other members say. What is raft's goes to raft.
+    /// Handles a peer message, passing Raft messages to Raft.
     fn message(&mut self, now_ms: u64, message: Message, brought: &mut Brought, effects: &mut Effects) {
         if let Err(why) = self.core.admit(&message) {
             effects.refused.push((message.from, why));
@@ -482,16 +483,16 @@ impl<Io: LogIo> Driver<Io> {
             }
             MessageKind::LeaseAsk => {
                 let standing = self.core.standing();
-                // Otherwise whoever asks learns of the new leader and asks that.
+                // Otherwise drop it. The requester retries with the current leader.
                 if standing.leading && standing.term == message.term && self.reads.len() < MAX_READS {
                     self.give_to_desk(now_ms, message.from, message.asks(), effects);
                 }
             }
             MessageKind::LeaseAnswer => self.asks.answered(now_ms, message.answers(), &mut effects.told),
-            // The raft thread takes them itself.
+            // The Raft thread handles these directly.
             MessageKind::CompareAsk | MessageKind::CompareAnswer => {}
-            // Raft hears of an archive only once it is staged; and of nothing until the log begins behind one that was
-            // accepted: messages come again.
+            // Raft sees a snapshot only once it is staged, and then no messages until the log restarts after it. Peers
+            // resend them.
             MessageKind::Snapshot => {}
             _ if self.accepted.is_pending() => {}
             MessageKind::HeartbeatResponse => {
@@ -504,7 +505,7 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Questions for the desk of this member, which leads: they are answered when the next round is done.
+    /// Queues lease queries on this leader. They are answered after the next ReadIndex round.
     fn give_to_desk(&mut self, now_ms: u64, by: MemberId, asks: &[LeaseAsk], effects: &mut Effects) {
         let mut tickets = Vec::with_capacity(asks.len());
         for &ask in asks {
@@ -520,10 +521,10 @@ impl<Io: LogIo> Driver<Io> {
         Ticket::of_desk(self.desk_ticket)
     }
 
-    /// Asks the leader what handlers want to know of leases.
+    /// Sends pending lease queries to the leader.
     fn ask(&mut self, now_ms: u64, effects: &mut Effects) {
         let standing = self.core.standing();
-        // Before the term's first commit no round is answered, and the keeper does not keep the time yet.
+        // Before the term's first commit, rounds are not answered and the lessor tracks no deadlines.
         let leader = standing.leader.filter(|_| standing.term_committed).map(|leader| (leader, standing.term));
         while let Some((to, asks)) = self.asks.due(now_ms, leader) {
             if to == self.member {
@@ -535,7 +536,7 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Answers of the lease desk go to who asked: one message a member, or this member's handlers.
+    /// Routes lease responses to local handlers or, batched per member, to peers.
     fn tell(&mut self, now_ms: u64, mut told: Vec<Told>, effects: &mut Effects) {
         told.sort_by_key(|one| one.to);
         let term = self.core.standing().term;
@@ -562,7 +563,7 @@ impl<Io: LogIo> Driver<Io> {
         self.links.since_ms(standing.leader?, now_ms)
     }
 
-    /// A leader whose process has ended needs no election timeout to be given up.
+    /// Skips the election timeout if the leader's process has exited.
     fn mourn(&mut self, now_ms: u64) {
         let standing = self.core.standing();
         let Some(leader) = standing.leader.filter(|_| !standing.leading) else { return };
@@ -571,7 +572,7 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Whether a follower has more to apply than it should: what it has applied tells when that is over.
+    /// Returns whether this follower has too much left to apply.
     fn is_behind(&self) -> bool {
         let now = self.core.standing();
         !now.leading
@@ -589,14 +590,14 @@ impl<Io: LogIo> Driver<Io> {
         let number = if self.durable == self.submitted { self.taken } else { self.durable };
         self.core.persisted(number);
         if let Some(index) = self.accepted.persisted(self.durable) {
-            // For raft: what is in front of the log's beginning is applied. It may lead a term whose entries wait for
-            // the archive to be put in, but it never looks for what is gone.
+            // Report the snapshot's index as applied, so that Raft never reads discarded entries. If this member
+            // becomes leader, its new entries wait for the install.
             self.told = index;
             self.core.applied(index);
         }
     }
 
-    /// Raft takes the archive, or has no use for it any more: its commit is as far, or it knows the entry.
+    /// Offers a staged snapshot to Raft, which ignores it if it has already committed or stored that index.
     fn staged(&mut self, message: Message) -> Option<Verdict> {
         let archive = message.archive.clone()?;
         let first = !self.accepted.is_under_way(self.applied) && !self.core.has_taken_archive();
@@ -607,33 +608,33 @@ impl<Io: LogIo> Driver<Io> {
         Some(if taken { Verdict::Accepted(archive) } else { Verdict::Ignored(archive) })
     }
 
-    /// Publishes where raft stands. True: reads that were dropped before would now be taken.
+    /// Records the Raft status in `effects`. Returns whether previously dropped reads should be retried.
     fn look(&mut self, effects: &mut Effects) -> bool {
         let now = self.core.standing();
         let before = std::mem::replace(&mut self.standing, now);
         if now.leading && (!before.leading || before.term != now.term) {
-            // A new leader's first entry is the last of its log the moment it is elected, and the proposals of this
-            // very step can only come behind it. Any index of the own term is late enough for readers.
+            // At election, the leader's first entry is the last in its log, and this step's proposals come after it.
+            // Any index in its own term is recent enough for reads.
             self.term_begins = self.core.last_index();
             self.space.elected();
         }
         effects.standing = now;
-        // A learner that is further than this member may have answered already, and so may one that has a vote by an entry
-        // which is not applied here yet. So a sole voter answers alone only while there is nobody else at all.
+        // A learner that has applied further may already have responded to a client, as may a voter added by an entry
+        // not yet applied here. So a sole voter reads locally only if it has no peers at all.
         let alone = now.sole && self.core.peers().next().is_none();
         effects.local_reads_from =
             (now.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum))).then_some(self.term_begins);
         now.leader != before.leader || now.term != before.term || now.term_committed != before.term_committed
     }
 
-    /// Whether this member leads and has applied all that earlier leaders left. Only then may its clock say that a lease has
-    /// run out: among what was left may be that the lease was renewed.
+    /// Returns whether this member leads and has applied all entries of earlier terms. Only then may it expire leases,
+    /// since those entries may record a renewal.
     #[must_use]
     pub fn has_applied_what_was_left(&self) -> bool {
         self.standing.leading && self.standing.term_committed && self.applied >= self.term_begins
     }
 
-    /// Where raft stood after the last step.
+    /// Returns the Raft status after the last step.
     #[must_use]
     pub fn standing(&self) -> Standing {
         self.standing

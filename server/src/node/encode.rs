@@ -1,4 +1,4 @@
-//! From a command to the bytes of a log entry.
+//! Builds log entries from commands.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -49,14 +49,14 @@ pub(super) fn fit_to_cluster(
     Ok(())
 }
 
-/// The lowest level that has a command: a member below it stops before it applies the entry. All commands that exist
-/// are of the first level.
+/// Returns the lowest feature level that supports a command. A member below it stops before applying the entry. All
+/// current commands are level 1.
 #[must_use]
 pub(super) fn required_level(_command: &entry::command::Kind) -> u32 {
     1
 }
 
-/// The entry that holds `command`, on behalf of who waits under `ticket`.
+/// Builds the entry for `command`, on behalf of the request identified by `ticket`.
 #[must_use]
 pub fn entry(
     identity: Identity,

@@ -1,10 +1,10 @@
-//! The feeder thread: reads old entries from the log for followers that are far behind, beside what clients wait for.
+//! The catch-up reader (feeder) thread, which reads old log entries for lagging followers in the background.
 //!
-//! What is read, and when the next piece may be, is decided in [`super::core`]; here it is read at a [`Pace`]. A follower
-//! must come nearer all the same: there is no rest unless it has been sent [`GAIN`] times what the log grew by since it
-//! began to be fed, and none while nobody writes.
+//! [`super::core`] decides which batches to read and when. This thread reads them, throttled by a [`Pace`]. To ensure
+//! that a follower catches up, it pauses only while clients write and the follower has been sent [`GAIN`] times the
+//! log's growth since feeding began.
 //!
-//! *Bound:* two pieces for each follower wait at most, as raft is asked for no more.
+//! At most two batches per follower are queued, since Raft requests no more.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -18,17 +18,17 @@ use super::{
 };
 use crate::types::LogIndex;
 
-/// A follower that is fed at twice the rate of the writes needs as long as they took.
+/// Minimum ratio of feed rate to write rate. At 2, catching up takes as long as the missed writes took.
 const GAIN: i64 = 2;
-/// What a follower may be ahead of that, in entries: it is slowed down for it later. And what it may owe: a follower that
-/// could not be fed as fast is not made up for for ever.
+/// Maximum credit in entries, which pauses use up later. `MOST_OWED` caps the debt, so that a slow period is not
+/// compensated forever.
 const MOST_AHEAD: i64 = 1_000;
 const MOST_OWED: i64 = 100_000;
-/// Followers whose accounts are kept: more than are fed at a time in any cluster, and one too few costs a rest.
+/// Maximum followers tracked, more than any cluster feeds at once. An eviction costs only one pause.
 const MAX_ACCOUNTS: usize = 16;
 
-/// While clients write, reading and sending take a 41st of the time: what is fed has to be applied too, which is the larger
-/// part, and is not waited for. At a 21st, puts meanwhile had a p99 of 1.1 to 1.5 times the quiet one (`make catchup`).
+/// Ratio of pause to work time while clients write. It is high because applying the entries costs more than sending
+/// them and is not timed here. A ratio of 20 raises put p99 by a factor of 1.1 to 1.5 (`make catchup`).
 const REST: f32 = 40.0;
 
 pub(super) struct Feeder<Io: LogIo> {
@@ -37,32 +37,32 @@ pub(super) struct Feeder<Io: LogIo> {
     pub(super) raft: Arc<Queue<Event>>,
 }
 
-/// Of one follower: what it was sent, and what it would have to be.
+/// One follower's progress against the target feed rate.
 #[derive(Debug)]
 struct Account {
-    /// Where its next piece begins.
+    /// First index of its next batch.
     next: LogIndex,
-    /// End of the log when its last piece was read.
+    /// End of the log when its last batch was read.
     last: LogIndex,
-    /// Entries that it was sent, less [`GAIN`] times those that the log grew by.
+    /// Entries sent, minus [`GAIN`] times the log's growth.
     ahead: i64,
-    /// Whether the log grew since its last piece.
+    /// Whether the log grew since its last batch.
     grew: bool,
 }
 
 impl Account {
-    /// It comes no nearer, or nobody writes whom it could disturb.
+    /// Returns whether to skip the pause, because the follower is below its target rate or no client is writing.
     fn may_not_rest(&self) -> bool {
         self.ahead < 0 || !self.grew
     }
 }
 
-/// The newest last.
+/// Accounts, most recently used last.
 #[derive(Debug, Default)]
 struct Accounts(VecDeque<Account>);
 
 impl Accounts {
-    /// A piece is to be read from there on, and the log ends at `last`.
+    /// Takes and updates the account for a batch starting at `from`. The log ends at `last`.
     fn take(&mut self, from: LogIndex, last: LogIndex) -> Account {
         let place = self.0.iter().position(|account| account.next == from);
         let Some(account) = place.and_then(|place| self.0.remove(place)) else {
@@ -110,8 +110,8 @@ impl<Io: LogIo> Feeder<Io> {
 mod tests {
     use super::*;
 
-    /// Pieces for followers that stand at `behind`, until each is level or `pieces` were sent. The log grows by so much
-    /// while a piece is read, and by so much more in a rest. How many pieces it took.
+    /// Returns how many batches it takes for followers lagging by `behind` to catch up, or `None` after `most`. The log
+    /// grows by `in_work` per read and `in_rest` per pause.
     fn fed(behind: &[u64], piece: u64, in_work: u64, in_rest: u64, most: usize) -> Option<usize> {
         let (mut accounts, mut last) = (Accounts::default(), LogIndex(100_000));
         let mut next: Vec<_> = behind.iter().map(|behind| LogIndex(last.0 - behind)).collect();
@@ -132,10 +132,10 @@ mod tests {
 
     #[test]
     fn who_is_fed_comes_nearer_though_the_log_grows() {
-        // In a rest the log grows by four pieces: whoever rested after each second piece would fall back for ever.
+        // The log grows by four batches per pause, so pausing after every second batch would never catch up.
         assert!(fed(&[50_000], 65, 5, 260, 10_000).is_some());
         assert!(fed(&[50_000, 40_000, 30_000], 65, 5, 260, 20_000).is_some());
-        // Few writes: it rests each time.
+        // With few writes, it pauses every time.
         assert_eq!(fed(&[5_000], 500, 1, 10, 100), Some(10));
         assert_eq!(fed(&[50_000], 65, 65, 0, 10_000), None, "as fast as it can be read is no faster than it grows");
     }

@@ -1,4 +1,4 @@
-//! The members with which a cluster begins, and the ids that follow from what was said of them.
+//! Derives a cluster's initial members and their IDs from the configuration.
 
 use super::{
     datadir::Origin,
@@ -10,7 +10,7 @@ use crate::{
     types::{ClusterId, MemberId},
 };
 
-/// The members that begin a cluster.
+/// The initial members of a cluster.
 #[derive(Clone, Debug)]
 pub struct First {
     pub all: Vec<Member>,
@@ -18,10 +18,10 @@ pub struct First {
 }
 
 impl First {
-    /// With the ids that they have if the cluster begins with this state.
+    /// Derives the members' IDs for a cluster that starts from `origin`.
     ///
     /// # Errors
-    /// If they do not make a cluster in which the one of this name is.
+    /// Fails if `name` does not occur exactly once, or if two members have the same URLs.
     pub fn of(initial: &[InitialMember], name: &str, token: &str, origin: &Origin) -> Result<Self, StartError> {
         first_of(initial, name, token, Some(origin), members::member_id)
     }

@@ -1,23 +1,28 @@
-//! Proposals on their way to a leader: each is appended to the log at most once, whatever the network repeats, delays or
-//! reorders, and whoever leads when a copy arrives.
+//! Ensures that a forwarded proposal is appended at most once, despite duplication, delay, reordering and leader
+//! changes.
 //!
-//! *The argument.* A member sends a proposal in one message, to the leader of one term, which the message names; it never
-//! sends it again unless that leader says that it refused it. Only the leader *of that term* may append what is in the
-//! message, so two leaders of different terms cannot both take a copy, although each may see one. There is one leader a
-//! term, and one life of it: a member that starts again comes back as a follower and can lead only in a later term. So
-//! the memory of which messages came need not be durable nor replicated; it lives as long as the leadership, and is kept
-//! beyond its end only to be able to refuse. Whatever this leader makes of the first copy, taken or refused, its number
-//! is marked first, so that no later copy is taken: a refused message may be sent anew, under a new number.
-//! A refusal can be repeated by the network too, so its receiver marks the number and hears it once.
+//! # Safety argument
 //!
-//! Deciding it at apply instead (a replicated memory of request ids) would cost every put a write, and answer the same
-//! question: a copy that no leader appends is never applied.
+//! A member sends a proposal in one message, addressed to the leader of one term, and resends it if that leader rejects
+//! it. Only the leader of that term may append the message, so leaders of different terms cannot both accept a copy.
 //!
-//! *Numbers.* A message's number counts up in a life of its proposer; lives are counted by the raft log's openings, on
-//! disk. A message of an earlier life than the newest that was heard of is dropped, so one [`Seen`] a member is enough.
+//! A term has one leader, within one boot: a restarted member is a follower and can lead only a later term. The record
+//! of received messages therefore need not be durable or replicated. It outlives the leadership only so that late
+//! messages can be rejected.
 //!
-//! *Bounds.* [`Seen`] covers the last [`WINDOW`] numbers; what comes later than so many others is dropped as if it were a
-//! repeat. Its client's time runs out, and it is told that nobody knows.
+//! The leader marks a message's number before accepting or rejecting it, so no later copy is accepted, and a rejected
+//! proposal can be resent under a new number. Rejections can be duplicated too, so their receiver also marks the
+//! number.
+//!
+//! Deduplicating at apply, with replicated request IDs, would give the same result but cost an extra write per put.
+//!
+//! # Sequence numbers
+//!
+//! Numbers increase within one boot of the proposer. Boots are counted on disk, by openings of the Raft log. Messages
+//! from an earlier boot than the latest seen are dropped, so one [`Seen`] per member suffices.
+//!
+//! [`Seen`] covers the last [`WINDOW`] numbers. An older message is dropped like a duplicate, and its client times out
+//! with an unknown outcome.
 
 use std::collections::BTreeMap;
 
@@ -27,22 +32,22 @@ use crate::{
     types::{MemberId, Term},
 };
 
-/// Messages of one member that may overtake another one. In order on one connection none does; the bound is for what
-/// networks and reconnecting may do.
+/// Maximum reordering tolerated among one member's messages. A single connection preserves order, but reconnects may
+/// not.
 const WINDOW: u64 = 1_024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// Which numbers came: a sliding window, as RFC 6479 has it for IPsec's replay protection.
+/// A sliding window of received numbers, as in IPsec's replay protection (RFC 6479).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seen {
-    /// The highest number that came; 0 is none, for numbers begin at 1.
+    /// The highest number received, or 0 if none. Numbers start at 1.
     newest: u64,
     /// Bit `number % WINDOW` of those in `newest - WINDOW < number <= newest`.
     bits: [u64; WORDS],
 }
 
 impl Seen {
-    /// True the first time; false for a repeat, and for what is too old to tell.
+    /// Marks a number as received. Returns `false` if it is a duplicate or older than the window.
     pub(super) fn mark(&mut self, number: u64) -> bool {
         if number == 0 {
             return false;
@@ -79,29 +84,29 @@ fn place(number: u64) -> (usize, u64) {
     ((within / 64) as usize, 1 << (within % 64))
 }
 
-/// What becomes of a message with proposals.
+/// The action to take on a message of forwarded proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// Append what is in it now, or refuse it: it will never be taken again.
+    /// Append or reject it now. No later copy will be accepted.
     Take,
-    /// The leadership that it was meant for has ended, and nothing of it was appended.
+    /// Reject it: the addressed leadership has ended, and nothing was appended.
     Refuse,
-    /// A repeat, or for a leadership that this life of the member knows nothing of. Whether another copy was appended
-    /// is not known here, so nothing may be said.
+    /// Drop it silently, since another copy may have been appended. It is a duplicate, or for a term of which this
+    /// member has no record.
     Drop,
 }
 
-/// The memory of one leadership.
+/// The messages received during one term as leader.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
     /// The last term in which this member led.
     term: Term,
-    /// By proposer: its newest life, and what came of it. As many as there are members.
+    /// For each proposing member, its latest boot and the numbers received from it.
     seen: BTreeMap<MemberId, (u64, Seen)>,
 }
 
 impl Intake {
-    /// This member leads, in this term: what it remembers of an earlier one is of no use any more.
+    /// Records that this member leads `term`, discarding the records of earlier terms.
     pub(super) fn lead(&mut self, term: Term) {
         if term > self.term {
             self.term = term;
@@ -109,7 +114,7 @@ impl Intake {
         }
     }
 
-    /// Judges a message for the leader of `term`. `leads`: this member leads in that term still.
+    /// Decides the action for a message to the leader of `term`. `leads` is whether this member still leads that term.
     pub(super) fn judge(&mut self, from: MemberId, term: Term, forward: Forward, leads: bool) -> Fate {
         if term != self.term || term == Term(0) {
             return Fate::Drop;
@@ -175,11 +180,11 @@ mod tests {
         assert_eq!(intake.judge(MemberId(3), Term(5), forward(1, 1), true), Fate::Take);
         assert_eq!(intake.judge(from, Term(4), forward(1, 2), true), Fate::Drop, "for a leader before");
         assert_eq!(intake.judge(from, Term(6), forward(1, 2), true), Fate::Drop, "for a leader after");
-        // It does not lead any more, and knows what it took while it did.
+        // After losing leadership, it still remembers the accepted messages.
         assert_eq!(intake.judge(from, Term(5), forward(1, 1), false), Fate::Drop);
         assert_eq!(intake.judge(from, Term(5), forward(1, 2), false), Fate::Refuse);
         assert_eq!(intake.judge(from, Term(5), forward(1, 2), false), Fate::Drop);
-        // The proposer started again; what is left of its life before is not listened to.
+        // The proposer restarted, so messages from its earlier boot are dropped.
         assert_eq!(intake.judge(from, Term(5), forward(2, 1), true), Fate::Take);
         assert_eq!(intake.judge(from, Term(5), forward(1, 3), true), Fate::Drop);
         intake.lead(Term(7));

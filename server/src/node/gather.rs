@@ -1,29 +1,28 @@
-//! Proposals wait a moment for others, so that one write, one sync, one message and one acknowledgement of each member serve
-//! them all.
+//! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
 //!
-//! A leader of several that has a batch on its way lets gather what is proposed until that batch is applied; a follower,
-//! until its disk is done with one. None waits longer than [`GATHER_MS`], so where network and disk are slower than that,
-//! batches still follow each other before the first is done. Who is alone does not wait at all: its log gathers by itself.
+//! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
+//! sync finishes. The delay is at most [`GATHER_MS`], so batches are still pipelined on a slower network or disk. A
+//! sole voter does not wait, since its log batches writes anyway.
 //!
-//! What it gains is measured by `make bench` with three members: `docs/decisions/replication.md`.
+//! `make bench` with three members measures the gain (`docs/decisions/replication.md`).
 
 use super::{message::Message, proposals::MAX_MESSAGE_BYTES};
 use crate::types::LogIndex;
 
-/// The longest that a proposal waits for others. A quarter of a sync of a slow disk.
+/// Maximum batching delay: a quarter of a slow disk's sync time.
 const GATHER_MS: u64 = 3;
 
-/// What waits, and for what.
+/// The delayed proposals and the step that they wait for.
 #[derive(Default)]
 pub(super) struct Gather {
-    /// Proposals of other members; those of this one are parked where they wait for a leader too.
+    /// Forwarded proposals. Local ones are parked with those waiting for a leader.
     theirs: Vec<Message>,
     /// When the last step went to the log thread, and the last entry that such a step had.
     submitted_ms: u64,
     submitted: LogIndex,
 }
 
-/// Where a member stands.
+/// The member state that determines whether to wait.
 pub(super) struct Progress {
     pub(super) leading: bool,
     /// The log thread has a step to write.
@@ -32,13 +31,13 @@ pub(super) struct Progress {
 }
 
 impl Gather {
-    /// A step goes to the log thread.
+    /// Records that a step was sent to the log thread.
     pub(super) fn submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
         self.submitted_ms = now_ms;
         self.submitted = last.unwrap_or(self.submitted);
     }
 
-    /// These came.
+    /// Adds forwarded proposals.
     pub(super) fn add(&mut self, theirs: Vec<Message>) {
         self.theirs.extend(theirs);
     }
@@ -47,17 +46,17 @@ impl Gather {
         self.theirs.is_empty()
     }
 
-    /// Until when to wait; None: no longer.
+    /// Returns the time to wait until, or `None` to propose now.
     pub(super) fn until_ms(&self, now_ms: u64, at: &Progress) -> Option<u64> {
         let busy = if at.leading { self.submitted > at.applied } else { at.syncing };
         let until_ms = self.submitted_ms + GATHER_MS;
-        // One more than their bytes, so that a flood of empty ones is bounded too.
+        // Add one byte each, so that empty messages and entries are bounded too.
         let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
         let fits = self.theirs.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
         (busy && fits && now_ms < until_ms).then_some(until_ms)
     }
 
-    /// What waited.
+    /// Takes the delayed proposals.
     pub(super) fn take(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.theirs)
     }

@@ -1,4 +1,4 @@
-//! A member that is opened as for a start, and does not run: for work on its folder.
+//! Opens a member as at start-up without running it, for offline work on its data directory.
 
 use super::{
     datadir::DataDir,
@@ -12,7 +12,7 @@ use crate::{
     types::{LogIndex, Term},
 };
 
-/// A member that was opened as for a start, and will not run.
+/// An opened, offline member.
 pub struct Halted {
     pub dir: DataDir,
     pub state: State,
@@ -26,16 +26,17 @@ pub struct Halted {
 }
 
 impl Prepared {
-    /// Lets the member be, as a start would find it: its torn tail is cut, and an archive that was due is its state.
+    /// Converts to an offline member. As at start-up, an interrupted write has been truncated and any pending snapshot
+    /// installed.
     ///
     /// # Errors
-    /// If its log or its state is not whole.
+    /// Fails if the log or state is damaged.
     pub fn halt(self) -> Result<Halted, StartError> {
         let Self { dir, state, found, .. } = self;
         match found {
             Found::Ill(ill) => Err(StartError::Recovering(ill.recovery.why().to_owned())),
             Found::Whole(whole) => {
-                // What a start would refuse is refused here.
+                // Apply the same checks as start-up.
                 let reader = whole.log.reader();
                 let start = recovery::fit(&whole.recovered, |index| reader.term(index), facts(&state))?;
                 let (commit, term) = (start.hard_state.commit, start.hard_state.term);

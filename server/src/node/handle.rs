@@ -1,16 +1,19 @@
-//! The only async door to a member.
+//! The only async interface to a member.
 //!
-//! *What is proposed here* fits the quota and needs no level that the members have not agreed upon; what does not is
-//! refused before it costs a log entry.
+//! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
 //!
-//! *Why a local read is linearizable.* While this member is the sole voter and leads, [`Handle::linearizable`] takes the
-//! published view without asking anyone. Let a write be acknowledged before the read began. If this member acknowledged
-//! it, apply published a view that holds it before the answer left, and views only advance. If another member did, that
-//! member led, in a term for which a majority of some configuration voted; a configuration with more voters than this
-//! one was committed by this member alone and applied here at the latest when it granted its vote, and the raft thread
-//! closes this door before a vote leaves. If it was acknowledged before this member started, it is in the log below the
-//! first entry of the present term, and the door opens only once that entry is applied. Otherwise reads share a
-//! ReadIndex round, and wait for its index to be applied.
+//! # Why local reads are linearizable
+//!
+//! While this member leads and has no peers, [`Handle::linearizable`] returns the published view directly. Consider a
+//! write acknowledged before the read began:
+//!
+//! - If this member acknowledged it, apply published a view containing it before responding, and views only advance.
+//! - If another member did, that member won an election in a larger configuration. This member committed that
+//!   configuration alone and applied it before voting, and the Raft thread disables local reads before sending a vote.
+//! - If it was acknowledged before this member started, it precedes the current term's first entry, and local reads are
+//!   enabled only once that entry is applied.
+//!
+//! Otherwise, reads share a ReadIndex round and wait for its index to be applied.
 
 use std::{
     sync::{
@@ -54,7 +57,7 @@ use crate::{
     watch::Inbox,
 };
 
-/// Within the five seconds after which `etcdctl` gives up.
+/// Shorter than `etcdctl`'s five-second timeout.
 const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// How long requests wait for a new cluster to agree on its feature level.
@@ -63,10 +66,10 @@ const FIRST_LEVEL_WAIT_MS: u64 = 1_500;
 /// Lets the driver discard a proposal that found no leader, which is a definite failure, before its handler times out.
 const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
 
-/// What a request id, terms and clock add to a command at most, with room to spare.
+/// A generous bound on the bytes that the request ID, term and clock add to a command.
 const HEADER_BYTES: usize = 128;
 
-/// Time limits and sizes of what clients propose.
+/// Time and size limits for client proposals.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) max_request_bytes: usize,
@@ -74,10 +77,10 @@ pub(super) struct Limits {
     pub(super) election_ms: u64,
 }
 
-/// Reads a piece of the log, from an index up to one that is left out.
+/// Reads a batch of log entries from a half-open index range.
 pub(super) type ReadLog = Arc<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, ReadError> + Send + Sync>;
 
-/// One per api runtime: it owns that runtime's mailbox of answers. Clones share it.
+/// A handle to the member. Each API runtime has one, with its own response mailbox, which clones share.
 #[derive(Clone)]
 pub struct Handle {
     mailbox: Arc<Mailbox>,
@@ -92,7 +95,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// A handle for the runtime that calls, and the task that it needs there.
+    /// Creates a handle for the calling runtime, and the dispatch task that must run there.
     pub(super) fn open(
         shared: &Arc<Shared>,
         events: &Arc<Queue<Event>>,
@@ -130,17 +133,18 @@ impl Handle {
         self.shared.coarse_ms() + self.limits.proposal_timeout_ms
     }
 
-    /// Proposes and waits for the outcome. `idempotency`: empty, or the client's key.
+    /// Proposes a command and waits for its result. `idempotency` is the client's key, or empty.
     ///
     /// # Errors
-    /// An outcome of the command; or `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`, `ContextDeadlineExceeded` and `Stopped`,
-    /// after which nothing was proposed; or one of the time-outs, after which nobody knows.
+    /// Returns the command's error. `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
+    /// `ContextDeadlineExceeded` and `Stopped` mean that nothing was proposed. After a timeout error the outcome is
+    /// unknown.
     pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<Answer, Error> {
         self.propose_for(None, command, idempotency).await
     }
 
-    /// As [`Handle::propose`], on behalf of somebody whose rights are asked when it is applied. While authentication is on,
-    /// nobody has none.
+    /// Like [`Handle::propose`], but checks `caller`'s permissions at apply time. With authentication enabled, `None`
+    /// has no permissions.
     ///
     /// # Errors
     /// As for [`Handle::propose`].
@@ -177,7 +181,8 @@ impl Handle {
         }
     }
 
-    /// When a request does not fit, the alarm goes first, as etcd has it: who is refused finds the alarm raised.
+    /// Rejects a request that exceeds the quota. As in etcd, the alarm is raised first, so that the rejected client
+    /// sees it.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
@@ -185,12 +190,12 @@ impl Handle {
         if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
             return Ok(());
         }
-        // Boxed, or what is needed once in a lifetime would be a part of every put.
+        // Boxed, so that this rare path does not enlarge every put's future.
         Box::pin(self.raise_no_space(disks_full)).await;
         Err(Error::NoSpace)
     }
 
-    /// What comes of it changes nothing for the request that does not fit.
+    /// Raises the NOSPACE alarm. Ignores failure, since the request is rejected either way.
     async fn raise_no_space(&self, disks_full: bool) {
         let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
         let alarm = if disks_full { Alarm::DISKS_FULL } else { mine };
@@ -239,16 +244,17 @@ impl Handle {
         }
     }
 
-    /// To whom a token was given, by the hash of its first half and its second half; None: this member does not know it.
+    /// Looks up a token by the hash of its first half and the index in its second. Returns `None` if this member does
+    /// not know it.
     #[must_use]
     pub fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         self.shared.use_token(hash, index)
     }
 
-    /// A view that holds everything that was acknowledged before the call. See the top of this file.
+    /// Returns a view that includes every write acknowledged before the call. See the module documentation.
     ///
     /// # Errors
-    /// `Timeout` if no leader confirmed itself in time; `RequestTooManyRequests`, `Stopped`.
+    /// `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
     pub async fn linearizable(&self) -> Result<Arc<ReadView>, Error> {
         if !self.shared.reads_are_local() {
             self.round().await?;
@@ -267,22 +273,22 @@ impl Handle {
         }
     }
 
-    /// Where the newest view stands, for reads that end on another thread.
+    /// Returns the slot holding the latest view, for reads that finish on another thread.
     #[must_use]
     pub fn published(&self) -> &Published {
         &self.shared.published
     }
 
-    /// The state as it is published now, to be read at the reader's pace.
+    /// Starts a backup of the published state, streamed as fast as the caller reads.
     ///
     /// # Errors
-    /// `RequestTooManyRequests` if as many as are allowed are being read.
+    /// `RequestTooManyRequests` if too many backups are running.
     pub fn backup(&self, format: BackupFormat) -> Result<Backup, Error> {
         Backup::begin(&self.shared, format, self.size().in_use).ok_or(Error::RequestTooManyRequests)
     }
 
-    /// Applied entries from `first` on, up to `last` or some megabytes; what follows is kept for a while. None: the log does not
-    /// have the first. Blocks.
+    /// Reads applied entries from `first` through `last`, up to a few megabytes, and retains the following log for a
+    /// while. Returns `None` if `first` is not in the log. Blocks.
     #[must_use]
     pub fn entries(&self, first: LogIndex, last: LogIndex) -> Option<Vec<LogEntry>> {
         let read = |from, to| match (self.log)(from, to) {
@@ -290,14 +296,14 @@ impl Handle {
             Err(ReadError::Cut | ReadError::Unavailable) => None,
             Err(failed) => stop_process(failed),
         };
-        // By itself, for who asks has it already, and must get on however large it is.
+        // Read the first entry separately. The caller already has it and must make progress however large it is.
         let mut entries = read(first, (first <= last).then(|| first.next())?)?;
         entries.extend(read(first.next(), last.next())?);
         self.shared.shipped(first);
         Some(entries)
     }
 
-    /// The newest view, without asking anyone.
+    /// Returns the latest local view, which may be stale.
     #[must_use]
     pub fn read_view(&self) -> Arc<ReadView> {
         self.shared.published.load_full()
@@ -325,26 +331,26 @@ impl Handle {
         self.shared.in_flight.proposals()
     }
 
-    /// What more clients may propose now.
+    /// Returns the remaining capacity for client proposals.
     #[must_use]
     pub fn room_for_writes(&self) -> Load {
         self.shared.in_flight.free(Urgency::Bulk)
     }
 
-    /// Room on the disk.
+    /// Returns the disk space figures.
     #[must_use]
     pub fn space(&self) -> Space {
         self.shared.space.read()
     }
 
-    /// For how long another member has been connected without a break; None: it is not.
+    /// Returns how long a peer has been continuously connected, or `None` if it is disconnected.
     #[must_use]
     pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let all = self.shared.stats.traffic();
         all.into_iter().find(|(other, _)| *other == member)?.1.connected_for()
     }
 
-    /// What this leader knows of each member, as of a moment ago.
+    /// Returns the leader's recent view of each member's progress.
     ///
     /// # Errors
     /// `NotLeader`.
@@ -352,20 +358,20 @@ impl Handle {
         self.shared.progress().ok_or(Error::NotLeader)
     }
 
-    /// Clients are sent away, because this member is about to be stopped.
+    /// Returns whether this member is rejecting clients before a shutdown.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.shared.is_draining()
     }
 
-    /// The same, for those who wait for something.
+    /// Subscribes to changes of [`Handle::is_draining`].
     #[must_use]
     pub fn draining(&self) -> watch::Receiver<bool> {
         self.shared.draining()
     }
 
-    /// Sends clients away, lets another member lead, and makes the state durable; or serves clients again. Comes back when
-    /// that is done, or when no other member took the lead in time.
+    /// Rejects clients, transfers leadership and flushes the state. Waits a limited time for the transfer. With `undo`,
+    /// resumes serving clients instead.
     pub async fn drain(&self, undo: bool) {
         self.shared.set_draining(!undo);
         if undo {
@@ -379,7 +385,7 @@ impl Handle {
             }
         }
         let engine = self.engine.clone();
-        // A flush takes as long as the disk does, and this task's runtime has others to serve.
+        // A flush blocks on the disk and must not stall this runtime.
         let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
         if let Err(error) = flushed {
             tracing::error!(target: "conclave", %error, "the flush of a drain ended");
@@ -400,13 +406,13 @@ impl Handle {
         Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
     }
 
-    /// The alarms that stand, as far as this member has applied.
+    /// Returns the active alarms, as of this member's applied index.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         alarm::all(&self.read_view().view)
     }
 
-    /// Raises the CORRUPT alarm for a member, or for 0 if nobody knows which.
+    /// Raises the CORRUPT alarm for a member, or for ID 0 if the member is unknown.
     ///
     /// # Errors
     /// As for [`Handle::propose`].
@@ -415,14 +421,14 @@ impl Handle {
         self.propose_unchecked(None, chores::raise(alarm), Bytes::new()).await.map(drop)
     }
 
-    /// What the cluster agreed upon, as far as this member has applied.
+    /// Returns the cluster's agreed version and feature level, as of this member's applied index.
     #[must_use]
     pub fn agreed(&self) -> version::Agreed {
         version::cluster(&self.read_view().view)
     }
 
-    /// Has everything compacted in the background. Comes back when it is done, and after [`DEFRAGMENT_WAIT`] at the latest:
-    /// a small store, whose operator may want to disarm an alarm right after it, is done by then.
+    /// Starts a full background compaction and waits for at most [`DEFRAGMENT_WAIT`]. A small store finishes by then,
+    /// so an operator can disarm an alarm right afterwards.
     ///
     /// # Errors
     /// `Stopped`.
@@ -444,12 +450,15 @@ impl Handle {
         &self.shared.inbox
     }
 
-    /// Hands leadership to the voter, and comes back when it leads. Nothing is begun with one that could not take it at
-    /// once, for nobody leads meanwhile.
+    /// Transfers leadership to `to` and waits until it leads. Rejects a member that cannot take over immediately, since
+    /// the cluster stalls during a transfer.
     ///
     /// # Errors
-    /// `NotLeader`; `BadLeaderTransferee` if it is no voter of the cluster, or has never come; `Unhealthy` if it is silent
-    /// or far behind; `TimeoutLeaderTransfer` if it does not lead when raft has given up.
+    ///
+    /// - `NotLeader` if this member does not lead.
+    /// - `BadLeaderTransferee` if `to` is not a voter or has never joined.
+    /// - `Unhealthy` if it is unresponsive or lags too far.
+    /// - `TimeoutLeaderTransfer` if it does not lead after Raft has aborted the transfer.
     pub async fn move_leader(&self, to: MemberId) -> Result<(), Error> {
         let status = self.status();
         if status.leader != Some(status.member) {
@@ -468,14 +477,14 @@ impl Handle {
             self.events.push(Event::TransferLeader(to, answer));
             match answered.await.map_err(|_| Error::Stopped)? {
                 Ok(()) => break,
-                // The table says that it votes; raft is about to be told.
+                // The table lists it as a voter, and Raft is about to receive that change.
                 Err(Error::BadLeaderTransferee) if self.shared.now_ms() < began_ms + self.limits.election_ms => {
                     tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
                 }
                 Err(error) => return Err(error),
             }
         }
-        // Raft gives up after an election timeout; as much again is for the news of the new leader to come.
+        // Raft aborts after one election timeout. Allow another to learn of the new leader.
         let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
         while self.status().leader != Some(to) {
             if self.shared.now_ms() >= until_ms {
@@ -486,10 +495,10 @@ impl Handle {
         Ok(())
     }
 
-    /// Renews; the TTL in ms, none: no such lease.
+    /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.
     ///
     /// # Errors
-    /// `NoLeader` or `Timeout` if no leader confirmed itself in time; `RequestTooManyRequests`, `Stopped`.
+    /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
     pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.session_renew(id, 0).await
     }
@@ -502,15 +511,15 @@ impl Handle {
         Ok(self.lease(id, LeaseWish::Renew { stream }).await?.map(|lease| lease.granted_ms))
     }
 
-    /// The stream of a session's holder broke: it has `left_ms` to come by another one.
+    /// Reports that a session's stream broke. The holder has `left_ms` to renew on another stream.
     ///
     /// # Errors
-    /// As for [`Handle::lease_renew`]. Then the session lives for as long as its lease.
+    /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
     pub async fn session_broke(&self, id: LeaseId, stream: u64, left_ms: u64) -> Result<(), Error> {
         self.lease(id, LeaseWish::Hasten { stream, left_ms }).await.map(|_| ())
     }
 
-    /// None: no such lease.
+    /// Returns a lease's remaining and granted time, or `None` if it does not exist.
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`].
@@ -518,7 +527,7 @@ impl Handle {
         self.lease(id, LeaseWish::Nothing).await
     }
 
-    /// By remaining time, if this member leads; who does not lead does not know it.
+    /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
     #[must_use]
     pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
         self.shared.keeper.with(self.shared.term(), |expiry| expiry.list()).ok()
@@ -529,12 +538,12 @@ impl Handle {
         if shared.is_stopping() {
             return Err(Error::Stopped);
         }
-        // The sole voter needs nobody to confirm that it leads.
+        // A sole member need not confirm its leadership.
         if shared.reads_are_local() {
             let (now_ms, renew) = (shared.now_ms(), wish.renews());
             let found = shared.keeper.with(shared.term(), |expiry| {
                 wish.carry_out(expiry, id, now_ms);
-                // Otherwise it waits at the desk until the log says that all is left of it.
+                // Otherwise the renewal is queued until the lease's checkpoint is cleared.
                 (!renew || expiry.is_settled(id)).then(|| lease_desk::look(expiry, id, renew, now_ms))
             });
             if let Ok(Some(lease)) = found {

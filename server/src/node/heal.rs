@@ -1,24 +1,32 @@
-//! The shell around [`Recovering`]: from a start that found synced data lost to a member that starts as any other.
+//! Runs [`Recovering`], taking a member from detecting lost synced data to a normal start.
 //!
-//! *What heals.* A log that is broken at or below its mark or misses a segment; one that ends below the state's applied
-//! index, or begins above it; a state of which a part is an archive that is gone; a state that is empty, or whose files
-//! cannot be opened or were condemned while it ran (they stand aside as `kv.aside` until it is healed). In each the HardState is
-//! whole, at least one other member is known, and the state is of no later term than the HardState, which would show that
-//! the HardState itself is an old copy. Everything else is refused as before, and so is everything where this member is
-//! alone: there is nobody to heal it.
+//! # Recoverable damage
 //!
-//! *What does not.* Both slots of the HardState damaged, or its folder empty: the votes are forgotten, and only another
-//! id is safe. Log and state that disagree about the term of an entry: they are not of one member at one time, and
-//! nothing says which of the two, with its HardState, is the right one.
+//! - The log is corrupt at or below its sync watermark, or lacks a segment.
+//! - The log ends below the applied index or starts above it.
+//! - The state is partly installed from a snapshot that is gone.
+//! - The state is empty, cannot be opened, or was reported as corrupt at run time. Damaged files are quarantined as
+//!   `kv.aside` until recovery completes.
 //!
-//! *Life of a recovery*
-//! 1. The transport takes messages, and archives in threads of their own; [`Recovering`] decides about each.
-//! 2. Nothing of the log is touched before the state that replaces it is whole and durable here.
-//! 3. Then the log is put aside and begins anew ([`log::renew`]), and the start is tried again: it finds the staged
-//!    archive due, and puts it in. A crash anywhere leaves a member that recovers, or one that has recovered.
+//! In each case the HardState must be intact and another member must be known. The state's term must not exceed the
+//! HardState's, which would show that the HardState is a stale copy. Otherwise start-up fails.
 //!
-//! *Bounds.* Messages by the transport's queue, archives under way by [`MAX_INCOMING`], logs that stand aside by
-//! [`log::MAX_ASIDE`]. How long it takes is up to the other members; the process waits for as long as they need.
+//! # Unrecoverable damage
+//!
+//! - Both HardState slots are damaged, or the log directory is empty. The votes are lost, so only a new member ID is
+//!   safe.
+//! - The log and state disagree on an entry's term. They come from different members or times, and nothing shows which
+//!   is right.
+//!
+//! # Steps
+//!
+//! 1. The transport receives messages, and snapshots on separate threads. [`Recovering`] decides on each.
+//! 2. The log is untouched until the replacement state is complete and durable.
+//! 3. The log is quarantined and restarted ([`log::renew`]). Start-up is retried and installs the staged snapshot.
+//!    After a crash at any point, the member either recovers again or has recovered.
+//!
+//! Messages are bounded by the transport's queue, incoming snapshots by [`MAX_INCOMING`], and quarantined logs by
+//! [`log::MAX_ASIDE`]. The process waits for its peers without a time limit.
 
 use std::{
     sync::{
@@ -55,21 +63,21 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// How often it is looked at whether time or an archive has changed something; messages wake the loop at once.
+/// Poll interval for timers and snapshots. Messages wake the loop immediately.
 const LOOK: Duration = Duration::from_millis(50);
-/// How often the log says how far it is, when nothing changes.
+/// Interval between progress logs while nothing changes.
 const SAY: Duration = Duration::from_secs(10);
-/// Connections with archives that are looked at at once: the one that counts, and one that takes its place.
+/// Maximum incoming snapshot connections: the active one and its replacement.
 const MAX_INCOMING: usize = 2;
 
-/// A member that cannot start by itself.
+/// A member that needs recovery before it can start.
 pub(super) struct Ill {
     remains: Remains,
     pub(super) members: Vec<Member>,
     pub(super) recovery: Arc<Recovery>,
 }
 
-/// What whoever asks is told of a member that recovers.
+/// The externally visible status of a recovery.
 #[derive(Debug)]
 pub struct Recovery {
     why: String,
@@ -79,18 +87,18 @@ pub struct Recovery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
     Asks(Progress),
-    /// The log is being exchanged, and the state if need be.
+    /// The log, and the state if necessary, are being replaced.
     PutsIn(LogIndex),
 }
 
 impl Recovery {
-    /// What was found at the start.
+    /// Returns the damage found at start-up.
     #[must_use]
     pub fn why(&self) -> &str {
         &self.why
     }
 
-    /// Where it stands, in a sentence that also says what would help.
+    /// Describes the progress and any action that would help.
     #[must_use]
     pub fn text(&self) -> String {
         let names = |members: &[MemberId]| {
@@ -119,7 +127,7 @@ impl Recovery {
         format!("the member is recovering: {now}")
     }
 
-    /// True if it is news.
+    /// Sets the phase and returns whether it changed.
     fn set(&self, phase: Phase) -> bool {
         let mut now = lock(&self.phase);
         let news = *now != phase;
@@ -128,10 +136,10 @@ impl Recovery {
     }
 }
 
-/// Whether other members can heal what was found.
+/// Checks whether the member can recover from `error` using its peers.
 ///
 /// # Errors
-/// The same error if not, or the one that says why not.
+/// Returns `error` if it cannot, or another error that explains why.
 pub(super) fn diagnose(
     error: StartError,
     config: &NodeConfig,
@@ -161,12 +169,13 @@ pub(super) fn diagnose(
     Ok(Ill { remains, members, recovery: Arc::new(recovery) })
 }
 
-/// The store; an empty one where it cannot be opened and others hold all of it. What then follows finds the state lost.
+/// Opens the store. If it is damaged and peers have a copy, replaces it with an empty one, which start-up then treats
+/// as a lost state.
 pub(super) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
     let open = || dir.open_store(&config.engine);
     if config.care.heals {
         if let Some(found) = dir.damage_report() {
-            // A store that opens is worth more than a wait for a majority that there is not without this member.
+            // If there is no majority without this member, a damaged store that opens is better than waiting forever.
             let voters: Vec<_> = start::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
             let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
             if others <= voters.len() / 2 || !put_aside(config, dir, &found)? {
@@ -175,7 +184,7 @@ pub(super) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
         }
         dir.reset_damage_report();
     }
-    // What keeps it from being looked at is said by the opening.
+    // Ignore errors here. The real open reports them.
     let looked = dir.open_store_read_only(&config.engine).ok();
     let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
     if let (Some(looked), Ok(1..)) = (looked, &unlisted) {
@@ -193,7 +202,7 @@ pub(super) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
     }
 }
 
-/// False: it stays, for without its votes no state would help this member.
+/// Quarantines the store. Returns `false` and keeps it if that would not help, as when the member's votes are lost.
 fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool, StartError> {
     let identity = dir.identity();
     if !identity.initialised || Ruin::look(dir.files(Area::Log, config), identity.incarnation).is_err() {
@@ -205,14 +214,15 @@ fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool
     Ok(true)
 }
 
-/// Refuses the start of a member that is alone before its store is opened for writing, if that would destroy what is left.
+/// Stops a sole member from opening its store for writing if that would destroy the remaining data.
 ///
-/// A list of files that lost its last record looks like a crash in a flush: the store goes back to the flush before, and removes
-/// the tables of the last one. Only the log can tell that it was cut on the word of that flush, and that they are the only copy.
+/// A manifest that lost its last record looks like a crash during a flush: the store reverts to the previous flush and
+/// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
+/// only copy.
 fn spare_the_only_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
     let (identity, known) = (dir.identity(), table(engine));
     let members = if known.is_empty() { start::remembered(config, dir) } else { known.clone() };
-    // A log may begin behind an archive too, and who was sent one is not alone, whatever its table says.
+    // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
     let was_sent_one = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
     if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
         return Ok(());
@@ -230,7 +240,7 @@ fn table(engine: &Engine) -> Vec<Member> {
 }
 
 impl<V: Volume> Prepared<V> {
-    /// What to tell of this member, if it has to recover before it can start.
+    /// Returns the recovery status, if the member must recover before starting.
     #[must_use]
     pub fn recovery(&self) -> Option<Arc<Recovery>> {
         match &self.found {
@@ -239,8 +249,8 @@ impl<V: Volume> Prepared<V> {
         }
     }
 
-    /// Gets from the other members what this one has lost; blocks until it has it, or `stop` is set. None: stopped. The
-    /// room `peer` must run.
+    /// Fetches the lost data from peers, blocking until done. Returns `None` if `stop` is set first. The `peer` module
+    /// must be running.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -302,7 +312,7 @@ impl<V: Volume> Prepared<V> {
     }
 }
 
-/// What tells the leader that this member's log is one again.
+/// Builds the messages that notify the leader that this member's log is intact again.
 #[must_use]
 pub fn recovered(members: &[Member], me: MemberId, whole: &log::Recovered) -> Vec<Message> {
     let others = members.iter().map(|member| member.id).filter(|id| *id != me);
@@ -388,14 +398,14 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         let mut staging = lock(&self.staging);
         let begin = lock(&self.recovering).begin(staging.staged())?;
         if begin.staged {
-            // Nobody replaces it from here on.
+            // Prevent the staged snapshot from being replaced.
             staging.claim();
         }
         Some(begin)
     }
 
-    /// In a thread of its own: it waits for the other member and for the disk. What is too many is dropped, and its sender
-    /// comes again.
+    /// Receives a snapshot on a new thread, since that blocks on the peer and the disk. Excess connections are dropped,
+    /// and their senders retry.
     fn receive(&self, mut pipe: Taking) {
         if self.incoming.load(Relaxed) >= MAX_INCOMING {
             return;

@@ -1,10 +1,11 @@
-//! The space of compacted history, given back piece by piece.
+//! Reclaims the disk space of compacted history in throttled steps.
 //!
-//! For readers a compaction is done when it is applied. What is left is work for the disk, and etcd's operators have two
-//! flags for how hard it may press: after `--compaction-batch-limit` revisions it rests for `--compaction-sleep-interval`.
-//! Here whole files go at once, and what remains is rewritten in pieces that hold the entries of many revisions; between
-//! them it rests for as long as etcd would over all those revisions. So twice the interval, or half the limit, spreads the
-//! same work over twice the time.
+//! A compaction takes effect for readers when applied. etcd throttles the remaining disk work by pausing for
+//! `--compaction-sleep-interval` after every `--compaction-batch-limit` revisions.
+//!
+//! Conclave deletes whole files at once and rewrites the rest in chunks that span many revisions. Between chunks it
+//! pauses as long as etcd would for those revisions. Doubling the interval or halving the limit therefore doubles the
+//! duration.
 
 use std::time::{Duration, Instant};
 
@@ -13,28 +14,28 @@ use crate::{
     types::Revision,
 };
 
-/// See the top of this file.
+/// Throttle settings for reclaiming history.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryPace {
-    /// Revisions between two rests; at least one.
+    /// Revisions between pauses. At least 1.
     pub batch: u64,
     pub rest_ms: u64,
 }
 
 impl HistoryPace {
-    /// etcd's.
+    /// etcd's defaults.
     pub const DEFAULT: Self = Self { batch: 1_000, rest_ms: 10 };
 
-    /// After each of so many pieces, which hold the entries of these revisions.
+    /// Returns the pause after each of `pieces` chunks that together cover `revisions`.
     fn rest(self, revisions: u64, pieces: usize) -> Duration {
         let all_ms = u128::from(revisions) * u128::from(self.rest_ms) / u128::from(self.batch.max(1));
-        // More than 49 days are as good as for ever.
+        // Saturate at about 49 days.
         let rest_ms = u32::try_from(all_ms / pieces.max(1) as u128).unwrap_or(u32::MAX);
         Duration::from_millis(rest_ms.into())
     }
 }
 
-/// What is left to do.
+/// The remaining reclaim work.
 #[derive(Debug)]
 pub(super) struct GivingBack {
     pace: HistoryPace,
@@ -56,7 +57,7 @@ impl GivingBack {
         Self { pace, from, pieces: Vec::new(), rest: Duration::ZERO, rested: None }
     }
 
-    /// History below `floor` has been dropped. What was begun is part of what is to be done now, if that is anything.
+    /// Plans the work after history below `floor` was dropped. A non-empty plan subsumes any unfinished one.
     pub(super) fn dropped(&mut self, engine: &Engine, floor: Revision) {
         let pieces = engine.stale(floor);
         if !pieces.is_empty() {
@@ -70,18 +71,18 @@ impl GivingBack {
         (self.pieces, self.from) = (pieces, floor);
     }
 
-    /// Everything is compacted, and this with it.
+    /// Discards the pending work, which a full compaction covers.
     pub(super) fn forget(&mut self) {
         self.pieces.clear();
     }
 
-    /// How long the next piece has to wait; none: nothing is left.
+    /// Returns the delay before the next chunk, or `None` if none is left.
     pub(super) fn wait(&self, now: Instant) -> Option<Duration> {
         let rested = self.rested.map_or(Duration::ZERO, |rested| rested.saturating_duration_since(now));
         (!self.pieces.is_empty()).then_some(rested)
     }
 
-    /// Does a piece if it is time. Whoever needs the space is in a hurry.
+    /// Compacts a chunk if one is due. `hurry` skips the pause when the space is needed.
     pub(super) fn step(&mut self, engine: &Engine, now: Instant, hurry: bool) {
         if self.wait(now).is_some_and(|wait| hurry || wait.is_zero())
             && let Some(piece) = self.pieces.pop()
@@ -132,7 +133,7 @@ mod tests {
         assert_eq!((giving.from, giving.wait(Instant::now())), (Revision(5), None));
         engine.drop_history(Revision(2_005));
         giving.dropped(&engine, Revision(2_005));
-        // One for each of three small families: 2,000 revisions with 3 ms after each, in three rests.
+        // One chunk for each of three small families. 2,000 revisions at 3 ms each are spread over three pauses.
         let (now, rest) = (Instant::now(), Duration::from_secs(2));
         assert_eq!((giving.pieces.len(), giving.wait(now)), (3, Some(Duration::ZERO)));
         giving.step(&engine, now, false);
@@ -141,7 +142,7 @@ mod tests {
         assert_eq!(entries(), 2_996, "the index comes next");
         giving.step(&engine, now + rest, false);
         assert_eq!((giving.pieces.len(), entries()), (1, 995));
-        // Who needs the space does not wait for it.
+        // There is no pause when the space is needed.
         giving.step(&engine, now + rest, true);
         assert_eq!(giving.wait(now + rest), None);
     }

@@ -1,4 +1,4 @@
-//! The staged archive becomes the state, step by step. The apply thread, a start and the simulator take the same steps.
+//! Installs the staged snapshot as the state, in bounded steps. Used by the apply thread, start-up and the simulator.
 
 use super::{
     log::{EXIT_LOG, LogIo},
@@ -11,10 +11,10 @@ use crate::{
     state::State,
 };
 
-/// Bytes of one step, for which whoever receives, or wants the processor, may have to wait.
+/// Bytes installed per step. Bounds the wait for the snapshot receiver and for threads that need the CPU.
 pub(super) const STEP_BYTES: usize = 64 << 10;
 
-/// Why the state could not be made. It is the one of before.
+/// Why an install failed. The previous state remains.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallFailed {
     #[error(transparent)]
@@ -35,7 +35,7 @@ impl From<InstallFailed> for Failure {
     }
 }
 
-/// An archive on its way from the file into the store. Dropped before it is done, it has to begin anew.
+/// An install in progress. If dropped early, it must start over.
 pub struct Install {
     meta: ArchiveMeta,
     checker: Checker,
@@ -44,10 +44,10 @@ pub struct Install {
 }
 
 impl Install {
-    /// Of the archive that is staged, which from now on is held.
+    /// Claims the staged snapshot for installation.
     ///
     /// # Panics
-    /// If it is not staged: raft took it, or the log begins behind it, and it is never let go in between.
+    /// Panics if `meta` is not staged. A snapshot stays staged once Raft has accepted it or the log starts after it.
     #[must_use]
     pub fn new<I: LogIo>(staging: &mut Staging<I>, meta: &ArchiveMeta) -> Self {
         assert_eq!(staging.staged(), Some(meta), "what is to be installed is staged");
@@ -55,10 +55,10 @@ impl Install {
         Self { meta: meta.clone(), checker: Checker::new(), at: 0, begun: false }
     }
 
-    /// One bounded step. True: it is done; the state is the archive's, durably, and published, and the file is gone.
+    /// Runs one bounded step. Returns `true` once the new state is durable and published, and the file is deleted.
     ///
     /// # Errors
-    /// The member has to stop; the next start begins it anew.
+    /// Any error is fatal to the member. The next start repeats the install.
     pub fn step<I: LogIo>(&mut self, staging: &mut Staging<I>, state: &mut State) -> Result<bool, InstallFailed> {
         if !self.begun {
             self.begun = true;
@@ -87,7 +87,7 @@ impl Install {
         Ok(false)
     }
 
-    /// Of the archive, that are put in.
+    /// Returns the number of snapshot bytes installed so far.
     pub(super) fn bytes(&self) -> u64 {
         self.at
     }

@@ -1,8 +1,9 @@
-//! What a member does when it finds itself damaged (`scrub`) or different from the others (`compare`).
+//! Reacts when a member finds its data corrupt (`scrub`) or diverged from its peers (`compare`).
 //!
-//! It ends, with a note that makes its next start take another member's state (`heal`). One that is different ends at once, for
-//! it may give wrong answers. One that is damaged cannot: checksums keep it from that. So it waits until the others do
-//! without it, and meanwhile answers no comparison, so that no other damaged member counts on it.
+//! The member exits and leaves a report that makes its next start fetch a peer's state (`heal`). A diverged member
+//! exits immediately, since it may return wrong results. Checksums prevent a corrupt member from doing so, so it waits
+//! until a majority is healthy without it. Meanwhile it ignores comparison requests, so that no other corrupt member
+//! counts it as healthy.
 
 use std::{
     sync::{Mutex, MutexGuard, atomic::Ordering::Relaxed},
@@ -23,16 +24,16 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// How a member looks after its data.
+/// Data integrity options.
 #[derive(Clone, Copy, Debug)]
 pub struct Care {
-    /// From one reading of all its files to the next; zero for never.
+    /// Interval between scrubs of all files. Zero disables scrubbing.
     pub scrub: Duration,
-    /// Otherwise it only tells what it found.
+    /// Whether to repair damage instead of only reporting it.
     pub heals: bool,
 }
 
-/// What threads tell each other.
+/// Integrity results shared between threads.
 pub(super) struct Findings {
     digests: Mutex<Digests>,
     damage: Mutex<Option<String>>,
@@ -47,14 +48,14 @@ impl Findings {
         lock(&self.digests)
     }
 
-    /// What the last scrub met.
+    /// Returns the damage found by the last scrub.
     pub(super) fn damage(&self) -> MutexGuard<'_, Option<String>> {
         lock(&self.damage)
     }
 }
 
 impl<Io: LogIo> RaftThread<Io> {
-    /// Takes what is a comparison's, and gives back the rest.
+    /// Handles a comparison message. Returns any other message unchanged.
     pub(super) fn unless_compared(&mut self, now_ms: u64, message: Message) -> Option<Message> {
         let findings = &self.shared.findings;
         match message.kind {
@@ -83,7 +84,7 @@ impl<Io: LogIo> RaftThread<Io> {
                 if found == Found::Outvoted {
                     shared.readiness.set_integrity(Integrity::Diverged);
                 }
-                // As in etcd: 0 if nobody knows who is wrong.
+                // As in etcd, use ID 0 if the diverged member is unknown.
                 self.chores.found_corrupt(if found == Found::Outvoted { shared.identity.member } else { MemberId(0) });
             }
         }

@@ -1,18 +1,17 @@
-//! How a member that was added comes for the first time.
+//! Admits a newly added member on its first start.
 //!
-//! It is started on an empty folder and knows where some members are. It asks one of them under which id its own peer URLs
-//! are expected, makes the folder that of this member, with an incarnation drawn at random, and claims the id for it. The
-//! claim goes through the log, and the first one counts for ever, so that no two folders ever run under one id: one that
-//! was emptied comes with another incarnation and is refused. Only then does its raft start.
+//! The new member starts with an empty directory and some peer addresses. It asks a peer for the ID of its own peer
+//! URLs, initializes the directory with a random incarnation, and claims the ID through the log. Only then does it
+//! start Raft. The first claim is permanent, so two directories never run under one ID, and a wiped one is rejected.
 //!
-//! A member that was added as a voter votes from its claim on, so the claim never needs its own vote.
+//! A member added as a voter votes only after its claim, so the claim never needs its own vote.
 //!
-//! A crash in between is no matter: the folder is there before the claim, and claiming twice is claiming once. Who asks
-//! again is answered from what is applied here, without anybody else: with the second voter's claim a quorum needs its
-//! raft, which waits for this answer.
+//! A crash is harmless: the directory exists before the claim, and claiming is idempotent. A repeated claim is answered
+//! from local state, because once a second voter has claimed, the quorum needs that member, which is waiting for this
+//! response.
 //!
-//! The answer names the first members too, because the log of a cluster begins behind them ([`members::founders`]), and
-//! those of today, because the newcomer's own table is as old as the log.
+//! The response lists the initial members, on which the log builds ([`members::founders`]), and the current ones,
+//! because the new member's table lags until it has replayed the log.
 
 use super::Handle;
 use crate::{
@@ -24,37 +23,37 @@ use crate::{
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{MemberJoin, command::Kind};
 
-/// What a folder knows of who it is to be.
+/// The identity that a joining member's directory already has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// It is empty.
+    /// The directory is empty.
     Unknown,
-    /// It was made for this member, which never ran.
+    /// The directory was initialized for this member, which has never run.
     Known { cluster: ClusterId, member: MemberId, incarnation: u64 },
 }
 
-/// A newcomer's question.
+/// A join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinAsk {
     pub peer_urls: Vec<String>,
-    /// None: it only wants to know its id.
+    /// The ID and incarnation to claim, or `None` to only look up the ID.
     pub claim: Option<(MemberId, u64)>,
 }
 
-/// What a member answers.
+/// A response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinAnswer {
-    /// It is expected under this id, or was let in under it.
+    /// The requester is expected or has been admitted under this ID.
     Expected { member: MemberId, let_in: LetIn },
     /// No member has these peer URLs.
     Unknown(Vec<Founder>),
-    /// The member with these peer URLs has run before, with another folder.
+    /// The member with these peer URLs has already run with another data directory.
     Taken(MemberId),
-    /// Nobody can say now.
+    /// The request cannot be decided now.
     Unavailable,
 }
 
-/// What a newcomer begins with.
+/// The membership with which a new member starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LetIn {
     pub founders: Vec<Founder>,
@@ -63,8 +62,8 @@ pub struct LetIn {
 }
 
 impl Handle {
-    /// Answers a newcomer. What it is told is true of the whole cluster now, not only of this member; or it is that this
-    /// very folder has claimed its id, which is true for ever.
+    /// Handles a join request. The response is linearizable, except that a completed claim is permanent and is
+    /// confirmed from local state.
     pub async fn answer_newcomer(&self, ask: JoinAsk) -> JoinAnswer {
         match self.judge_newcomer(ask).await {
             Ok(answer) => answer,
@@ -90,18 +89,18 @@ impl Handle {
     }
 }
 
-/// What is to be done about a newcomer's question.
+/// The decision on a join request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Judged {
     Told(JoinAnswer),
-    /// This is to go through the log, and its outcome to [`Claims::when_claimed`].
+    /// Propose `command`, and pass its result to [`Claims::when_claimed`].
     Claims {
         command: Kind,
         let_in: Claims,
     },
 }
 
-/// What a newcomer is told if its claim counts.
+/// The response to send if a claim succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     member: MemberId,
@@ -109,8 +108,8 @@ pub struct Claims {
 }
 
 impl JoinAsk {
-    /// The answer, if this very folder has claimed the id, by whatever table. That it may have been removed since is no
-    /// matter: then it is told so when it says hello.
+    /// Returns the response if this directory has already claimed the ID. The view may be stale: a member removed since
+    /// then finds out in the handshake.
     #[must_use]
     pub fn has_claimed(&self, view: &View) -> Option<JoinAnswer> {
         let (claimed, incarnation) = self.claim?;
@@ -120,7 +119,7 @@ impl JoinAsk {
         Some(JoinAnswer::Expected { member, let_in: let_in(view, &all) })
     }
 
-    /// By a table of members that is true of the whole cluster when the question is judged.
+    /// Decides on the request. `view` must be linearizable.
     #[must_use]
     pub fn judge(&self, view: &View) -> Judged {
         let all = members::all(view);
@@ -142,7 +141,7 @@ impl JoinAsk {
 
 impl Claims {
     /// # Errors
-    /// If nobody can say now whether the claim counts.
+    /// Fails if the claim's outcome cannot be determined now.
     pub fn when_claimed(self, outcome: Result<(), Error>) -> Result<JoinAnswer, Error> {
         let Self { member, let_in } = self;
         match outcome {

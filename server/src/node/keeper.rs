@@ -1,8 +1,9 @@
-//! The leader's lease keeper: the pure clockwork of `lease` under a lock, fed by apply, looked at by the raft thread.
+//! The leader's lessor (keeper): the deadlines from `lease` under a lock, updated by apply and polled by the Raft
+//! thread.
 //!
-//! It is promoted and fed by the apply thread only, in the order of the log: what it holds is the table as of the applied
-//! index, so a lease is known before its grant is answered, and none is forgotten between the table that a new leader
-//! reads and the first grant of its term. Expiry is proposed in the leader's own term and counts in no other.
+//! Only the apply thread promotes and updates it, in log order, so it mirrors the table at the applied index. A lease
+//! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
+//! grant. An expiry is valid only in the term in which it was proposed.
 
 use std::{
     sync::{
@@ -23,10 +24,10 @@ use crate::{
     types::{LeaseId, LogIndex, Term},
 };
 
-/// Notes of one look for which clients wait: one entry of about 10 KiB.
+/// Maximum checkpoint clears, which clients wait for, per poll. They fill an entry of about 10 KiB.
 const MAX_AWAITED_A_LOOK: usize = 500;
-/// Those that nobody waits for, 5,000 a second: writes would wait behind more, and a lease that is noted later only lives longer under the
-/// next leader.
+/// Maximum other checkpoints per poll (5,000 per second). More would delay writes, and a late checkpoint only extends
+/// the lease under the next leader.
 const MAX_NOTES_A_LOOK: usize = 50;
 
 fn left(note: Note) -> LeaseLeft {
@@ -41,19 +42,19 @@ struct Inner {
 }
 
 #[derive(Debug)]
-/// See the top of this file.
+/// Tracks lease deadlines while this member leads.
 pub struct Keeper {
     inner: Mutex<Inner>,
-    /// What a new leader adds to each lease: clients could not renew while there was none.
+    /// Time that a new leader adds to each lease, since clients could not renew without a leader.
     extend_ms: u64,
-    /// What every lease gets beyond its TTL: an answer may be so old when its client hears it and begins to count.
+    /// Time added to every TTL: the maximum age of a response when the client starts counting.
     grace_ms: u64,
     /// See [`Keeper::has_backlog`].
     backlog: AtomicBool,
 }
 
 impl Keeper {
-    /// `election_ms` is what a new leader adds to each lease.
+    /// Creates a lessor that extends each lease by `election_ms` on promotion.
     #[must_use]
     pub fn new(election_ms: u64) -> Self {
         let backlog = AtomicBool::new(false);
@@ -64,7 +65,7 @@ impl Keeper {
         lock(&self.inner)
     }
 
-    /// This member leads, as of the view.
+    /// Starts tracking the leases in `view`, as leader of `term`.
     pub fn promote(&self, term: Term, view: &ReadView, now_ms: u64) {
         let leases = lease::standings(&view.view);
         let mut inner = self.lock();
@@ -72,14 +73,14 @@ impl Keeper {
         inner.term = Some(term);
     }
 
-    /// This member does not lead.
+    /// Stops tracking leases after leadership is lost.
     pub fn demote(&self) {
         let mut inner = self.lock();
         inner.expiry.demote();
         inner.term = None;
     }
 
-    /// From apply, in order. True: some were revoked, and more have run out.
+    /// Processes lease effects in apply order. Returns `true` if some leases were revoked and more have expired.
     pub fn follow(&self, effects: impl Iterator<Item = LeaseEffect>, now_ms: u64) -> bool {
         let mut inner = self.lock();
         let own = inner.term;
@@ -104,7 +105,7 @@ impl Keeper {
         revoked && inner.expiry.has_due(now_ms)
     }
 
-    /// Runs on the clockwork of the leader in `term`; anybody else has none.
+    /// Calls `look` with the deadlines, if this member is the leader of `term`.
     ///
     /// # Errors
     /// `NotLeader`.
@@ -116,8 +117,8 @@ impl Keeper {
         Ok(look(&mut inner.expiry))
     }
 
-    /// With each tick: a command that ends what ran out, and one that notes what is left of leases; bounded, the rest comes with the
-    /// next look.
+    /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
+    /// tick.
     pub fn due(&self, term: Term, now_ms: u64) -> Vec<command::Kind> {
         let ends = self.ends(term, now_ms);
         let notes = self.with(term, |expiry| expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK));
@@ -126,7 +127,7 @@ impl Keeper {
         ends.into_iter().chain(notes).collect()
     }
 
-    /// The first of these two alone: it does not wait for a tick when the one before it is applied.
+    /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
     pub fn ends(&self, term: Term, now_ms: u64) -> Option<command::Kind> {
         let taken = self.with(term, |expiry| (expiry.take_piece(now_ms), expiry.has_due(now_ms)));
         let (expired, more_wait) = taken.unwrap_or_default();
@@ -141,7 +142,7 @@ impl Keeper {
         self.lock().expiry.ending_took(leases, time);
     }
 
-    /// Whether leases waited for their turn at the last look. Takes no lock.
+    /// Returns whether expired leases were left waiting at the last poll. Takes no lock.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.backlog.load(Relaxed)

@@ -5,20 +5,19 @@
 
 use crate::error::Error;
 
-/// What this member knows of its leader, in ms of its own clock.
+/// Times of leadership events, in milliseconds on this member's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LeaderTimes {
-    /// When the leader that is known, or was last, became known.
+    /// When this member learned of the current or last leader.
     pub(super) elected_ms: Option<u64>,
-    /// Since when none is known.
+    /// Since when no leader has been known.
     pub(super) lost_ms: Option<u64>,
     /// Since when the leader, or as leader a quorum, has been connected.
     pub(super) connected_since_ms: Option<u64>,
 }
 
 pub(super) fn why_late(began_ms: u64, election_ms: u64, times: LeaderTimes) -> Error {
-    // A leader that was elected while the client waited was preceded by one that failed, two election timeouts before at
-    // most.
+    // If a leader was elected during the wait, its predecessor failed at most two election timeouts earlier.
     let by_failure = |elected_ms: u64| began_ms < elected_ms && began_ms > elected_ms.saturating_sub(2 * election_ms);
     if times.elected_ms.is_some_and(by_failure) {
         return Error::TimeoutDueToLeaderFail;
@@ -38,7 +37,7 @@ mod tests {
         let why = |elected_ms, lost_ms, connected_since_ms| {
             why_late(10_000, 1_000, LeaderTimes { elected_ms, lost_ms, connected_since_ms })
         };
-        // All is well, but there was no answer.
+        // The cluster is healthy, but no response came.
         assert_eq!(why(Some(500), None, Some(600)), Error::Timeout);
         // Without a leader, the proposal may still be parked.
         assert_eq!(why(Some(500), Some(9_999), Some(600)), Error::Timeout);

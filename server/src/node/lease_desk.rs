@@ -1,27 +1,29 @@
-//! The leader's desk for questions about leases, its own handlers' and other members'.
+//! Holds the leader's pending lease queries, from local handlers and from peers.
 //!
-//! A renewal is answered in three steps, in this order (design.md, section 6):
-//! 1. [`LeaseDesk::take`] moves the deadline, if this member's keeper keeps the time of the term;
-//! 2. a ReadIndex round *that begins after it* proves that this member led at some time after that, and everything up to
-//!    the round's index is applied;
-//! 3. [`LeaseDesk::confirmed`] looks whether the keeper still keeps the time of the same term, and whether the lease is
-//!    still there, and only then there is an answer.
+//! A renewal takes these steps, in order:
 //!
-//! A lease of which the log says that less than all is left has a fourth step: that must be taken back first, or the next
-//! leader would count from before the renewal. Its renewal waits here until the note that takes it back is applied
-//! ([`LeaseDesk::settled`]).
+//! 1. [`LeaseDesk::take`] extends the deadline, if the lessor is active for this term.
+//! 2. A ReadIndex round *started afterwards* confirms leadership, and its index is applied. Its tokens belong to no
+//!    mailbox, so they are routed back here.
+//! 3. [`LeaseDesk::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
+//!    then responds.
+//! 4. If the lease has a checkpoint, the response waits until that is cleared ([`LeaseDesk::settled`]). Otherwise the
+//!    next leader would count from before the renewal.
 //!
-//! A session may be granted, and renewed, by a member that applies sooner than its leader. Then step 1 finds no lease, and step 3
-//! makes up for it: otherwise the leader would not know the stream that it answers, and end the session when an older one breaks.
+//! A member that applies sooner than the leader may grant and renew a session before the leader tracks it. Step 1 then
+//! finds no lease, so step 3 repeats it. Otherwise the leader would not know the current stream, and would end the
+//! session when an older one breaks.
 //!
-//! *Why.* A later leader was elected after step 1, so it gave the lease its full time, and more, from later on than the
-//! renewal did; what it may find noted was noted after the renewal, and counts it in. And who asks after a revocation was acknowledged is told of it, because the revocation is below the
-//! round's index. What finds no answer is dropped: who asked asks again (`asks`).
+//! # Safety argument
 //!
-//! The round's reads carry tickets of a runtime that no mailbox has, so that they come back here.
+//! Any later leader is elected after step 1, so it counts at least the full TTL from a later time, or finds a
+//! checkpoint that includes the renewal. A query made after an acknowledged revocation sees it, because the revocation
+//! is below the round's index.
 //!
-//! *Bounds.* [`MAX_PENDING`]; above it questions are dropped. What waits for a note is looked through with each that is
-//! applied, and goes with the term.
+//! # Limits
+//!
+//! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`asks`). Renewals
+//! in step 4 are rechecked whenever a checkpoint entry is applied, and dropped if the term has ended.
 
 use std::{
     collections::BTreeMap,
@@ -36,17 +38,17 @@ use super::{
 };
 use crate::types::{LeaseId, MemberId, Term};
 
-/// Questions under way, of all members: four times what the handlers of one runtime can ask.
+/// Maximum pending queries from all members: four times one runtime's limit.
 const MAX_PENDING: usize = 1 << 16;
 
-/// A question that has come to the leader of a term.
+/// A lease query received by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
     pub by: MemberId,
     pub ask: LeaseAsk,
 }
 
-/// An answer for whoever asked.
+/// A response addressed to the requesting member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told {
     pub to: MemberId,
@@ -61,13 +63,13 @@ struct Pending {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By the ticket of their round.
+    /// Queries by the token of their ReadIndex round.
     rounds: BTreeMap<Ticket, Pending>,
-    /// Renewals whose round is done and whose lease is not settled.
+    /// Confirmed renewals waiting for a checkpoint to be cleared.
     unsettled: Vec<Pending>,
 }
 
-/// See the top of this file.
+/// The leader's pending lease queries.
 #[derive(Debug, Default)]
 pub struct LeaseDesk {
     inner: Mutex<Inner>,
@@ -78,7 +80,7 @@ impl LeaseDesk {
         lock(&self.inner)
     }
 
-    /// Moves deadlines. Questions that came before this member's keeper keeps the time of the term are dropped.
+    /// Updates deadlines and queues the queries. Drops them if the lessor is not yet active for `term`.
     pub fn take(&self, keeper: &Keeper, term: Term, now_ms: u64, asked: Vec<(Ticket, Asked)>) {
         let mut inner = self.lock();
         for (ticket, asked) in asked {
@@ -91,7 +93,7 @@ impl LeaseDesk {
         }
     }
 
-    /// These rounds are done, and what they cover is applied.
+    /// Responds to the queries whose rounds are confirmed and applied.
     pub fn confirmed(&self, keeper: &Keeper, now_ms: u64, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Told> {
         let mut inner = self.lock();
         let mut told = Vec::new();
@@ -104,14 +106,14 @@ impl LeaseDesk {
         told
     }
 
-    /// Notes were applied: some leases may be settled now.
+    /// Responds to the renewals whose checkpoints are now cleared.
     pub fn settled(&self, keeper: &Keeper, now_ms: u64) -> Vec<Told> {
         let mut told = Vec::new();
         self.lock().unsettled.retain(|pending| !answer(keeper, now_ms, *pending, &mut told));
         told
     }
 
-    /// Their rounds came to nothing.
+    /// Drops the queries whose rounds failed.
     pub fn forget(&self, tickets: impl IntoIterator<Item = Ticket>) {
         let mut inner = self.lock();
         for ticket in tickets {
@@ -120,7 +122,7 @@ impl LeaseDesk {
     }
 }
 
-/// False: not yet. Who does not keep the time any more has no answer, and will not have one.
+/// Adds the response to `told`, or returns `false` if it must wait. Drops the query if leadership was lost.
 fn answer(keeper: &Keeper, now_ms: u64, pending: Pending, told: &mut Vec<Told>) -> bool {
     let LeaseAsk { ticket, id, wish } = pending.asked.ask;
     let renew = wish.renews();
@@ -138,7 +140,7 @@ fn answer(keeper: &Keeper, now_ms: u64, pending: Pending, told: &mut Vec<Told>) 
     true
 }
 
-/// A lease that ran out is there no more for who renews it, and has no time left for who asks.
+/// Returns a lease's times. An expired lease is missing for a renewal, and has zero time left for other queries.
 pub(super) fn look(expiry: &crate::lease::Expiry, id: LeaseId, renew: bool, now_ms: u64) -> Option<LeaseTime> {
     let (remaining_ms, granted_ms) = expiry.remaining(id, now_ms)?;
     (!renew || remaining_ms > 0).then_some(LeaseTime { remaining_ms, granted_ms })

@@ -1,8 +1,8 @@
-//! Since when each other member has been heard of without a break: what a client whose time ran out is told depends on
-//! it, and who may be asked to lead. And which leader is gone: nobody listens any more where it was, and it is silent.
+//! Tracks since when each peer has been continuously connected.
 //!
-//! Raft's own messages are the evidence: members that can reach each other exchange heartbeats several times in an
-//! election timeout.
+//! This determines timeout errors and eligibility for a leadership transfer. It also detects a dead leader, which
+//! refuses connections and sends nothing. Raft's messages are the evidence, since connected members exchange several
+//! heartbeats per election timeout.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +19,15 @@ struct Heard {
     disconnected: bool,
 }
 
-/// One entry a member that raft knows.
+/// Connectivity of each member known to Raft.
 #[derive(Debug)]
 pub(super) struct Links {
-    /// A silence of so long is a break.
+    /// A longer silence counts as a disconnection.
     break_ms: u64,
-    /// A leader that lives is heard of within this time.
+    /// A live leader sends a message within this time.
     beat_ms: u64,
     heard: BTreeMap<MemberId, Heard>,
-    /// Where this member was, nobody listened, at this time; nothing was heard of it since.
+    /// A member that refused a connection at this time and has been silent since.
     missed: Option<(MemberId, u64)>,
 }
 
@@ -50,7 +50,7 @@ impl Links {
         self.since_ms(member, now_ms).is_some() && self.heard.get(&member).is_some_and(|heard| !heard.disconnected)
     }
 
-    /// Nobody listens where the member was.
+    /// Records that nothing is listening at the member's address.
     pub(super) fn missed(&mut self, member: MemberId, now_ms: u64) {
         self.disconnected(member);
         if self.missed.is_none_or(|(missed, _)| missed != member) {
@@ -58,8 +58,8 @@ impl Links {
         }
     }
 
-    /// Whether the member has been silent for longer than a leader that lives is, although it was looked for. True once
-    /// for each time that it was missed.
+    /// Returns whether the leader refused a connection and has since been silent for longer than `beat_ms`. Returns
+    /// `true` once per such event.
     pub(super) fn is_gone(&mut self, leader: MemberId, now_ms: u64) -> bool {
         self.missed.take_if(|(missed, at_ms)| *missed == leader && now_ms > *at_ms + self.beat_ms).is_some()
     }
@@ -74,7 +74,7 @@ impl Links {
         heard.disconnected = false;
     }
 
-    /// None: it has not been heard of for too long, or ever.
+    /// Returns since when the member has been connected, or `None` if it has sent nothing recently.
     pub(super) fn since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
         let heard = self.heard.get(&member)?;
         (now_ms <= heard.last_ms + self.break_ms).then_some(heard.since_ms)

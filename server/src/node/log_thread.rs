@@ -1,8 +1,8 @@
-//! The log thread: the only writer of the raft log. Merges what waits into one write and one sync, then lets go what was
-//! held back for it, and reports.
+//! The log thread, the only writer of the Raft log. It merges queued batches into one write and sync, reports to Raft,
+//! and releases the held messages.
 //!
-//! Its queue is bounded by what raft may have uncommitted; while one batch is synced the next ones gather and share the
-//! following sync. Any failure is final: the process stops without having told anybody.
+//! Its queue is bounded by Raft's limit on uncommitted entries. Any failure stops the process before the batch is
+//! acknowledged.
 
 use std::{
     sync::{
@@ -25,11 +25,11 @@ use super::{
 };
 use crate::types::LogIndex;
 
-/// The last batch is named by a mark of its own when none follows for so long: until then its loss would pass for a
-/// torn tail.
+/// Idle time after which the last batch gets its own sync watermark. Until then its loss would look like an interrupted
+/// write.
 const IDLE: Duration = Duration::from_millis(100);
 
-/// The index below which the log may be cut, from the reclaim thread. Only rises.
+/// The index below which the log may be truncated. Set by the reclaim thread, and never decreases.
 #[derive(Debug, Default)]
 pub(super) struct CutBelow(AtomicU64);
 
@@ -55,7 +55,7 @@ pub(super) struct LogThread<Io: LogIo> {
 }
 
 impl<Io: LogIo> LogThread<Io> {
-    /// Runs until the queue is closed and everything in it is durable; the mark is written then.
+    /// Runs until the queue is closed and its batches are durable, then writes the sync watermark.
     pub(super) fn run(mut self) {
         if let Err(failed) = self.work() {
             stop_process(failed);
@@ -104,17 +104,16 @@ impl<Io: LogIo> LogThread<Io> {
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
         self.transport.set_last(persisted.last_index());
         let released = all.held.release(&persisted);
-        // In front of what is let go: an answer to it must not come back to a raft that does not know yet that its log
-        // is on disk, for a candidate that wins then is more than raft-rs can bear. Refused only when the raft thread is
-        // gone, and then nobody asks.
+        // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
+        // with an unpersisted log. The push fails only once the Raft thread has exited.
         let report = || {
             self.raft.attend(|| {
                 self.raft.push(Event::Persisted(persisted));
                 self.transport.send(released);
             });
         };
-        // Applying may take long. Where no other member waits for this log, and no client either, that holds up nobody; but while
-        // leases end one command after the other, the next client would always find this thread applying.
+        // Apply on this thread only if no peer or client is waiting for the log, since applying may be slow. During a
+        // mass lease expiry, the next client would always find this thread busy.
         if self.shared.is_sole() && self.batches.is_empty() && !self.shared.keeper.has_backlog() {
             self.apply.attend(report)
         } else {

@@ -1,18 +1,21 @@
-//! Where handlers wait for what the member's threads found out, and how both sides meet without a wake each.
+//! Passes requests and results between API handlers and the member's threads, with batched wake-ups.
 //!
-//! Each runtime of the api has one mailbox. Its *desk* belongs to the runtime's own thread (its lock is never contended
-//! but by a look at the numbers): the slots in which handlers wait, and what they want sent. Its *tray* is where the
-//! apply and raft threads put outcomes. One task on the runtime, [`Carrier`], carries between them: it runs once after
-//! all handlers that were ready in this turn of the runtime, takes what they want proposed to the raft thread in **one**
-//! hand-over, and when outcomes arrive, one wake of it lets all of their handlers go.
+//! Each API runtime has one mailbox. Its waiter table (`Desk`) holds the handlers' slots and outgoing requests. It
+//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its inbox (`Tray`) receives
+//! results from the apply and Raft threads.
 //!
-//! A [`Ticket`] says where to put an outcome: runtime, slot and the generation of the slot. It is the sequence of the
-//! entry's request id, so that nothing but the entry itself has to remember who waits, and an outcome that comes when
-//! nobody waits any more (timed out, cancelled, another boot of this member) finds another generation and is dropped.
+//! A dispatch task, [`Carrier`], runs after all currently ready handlers and passes their requests to the Raft thread
+//! in one batch. When results arrive, waking it once releases all their handlers.
 //!
-//! *Bounds.* A mailbox has [`SLOTS`] slots; all together have as many proposals as the configuration says ([`MAX_IN_FLIGHT`] by
-//! itself), of [`MAX_IN_FLIGHT_BYTES`]. Whoever finds none free is refused with `too many requests`. What waits in a tray or on
-//! a desk has a slot each. Some room is kept for what is [`Urgency::Urgent`].
+//! A request token ([`Ticket`]) identifies a runtime, slot and slot generation. It is the sequence number of the
+//! entry's request ID, so the entry alone identifies its waiter. A result with no waiter (timed out, cancelled, or from
+//! another boot) is dropped.
+//!
+//! # Limits
+//!
+//! A mailbox has [`SLOTS`] slots, and each queued request or result uses one. All mailboxes share a limit on proposals
+//! ([`MAX_IN_FLIGHT`] by default) and on their size ([`MAX_IN_FLIGHT_BYTES`]). Excess requests fail with `too many
+//! requests`. Some capacity is reserved for [`Urgency::Urgent`] ones.
 
 use std::{
     future::Future,
@@ -39,29 +42,31 @@ use crate::{
     types::LeaseId,
 };
 
-/// Who waits: `generation << 24 | slot << 8 | runtime`. 0 is nobody. A runtime's number has eight bits; there is one
-/// per core, and the last number is the lease desk's, which has no slots.
+/// A token that identifies a waiting request: `generation << 24 | slot << 8 | runtime`, or 0 for none.
+///
+/// There is one runtime per core. The last runtime number, which has no slots, is reserved for the leader's lease
+/// queries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// The lease desk's place among the runtimes.
+/// The runtime number reserved for the leader's lease queries.
 pub(super) const DESK: usize = 0xff;
-/// Waiting handlers of one runtime, reads included. Twice the proposals that may be in flight, because reads wait too.
+/// Maximum waiting handlers per runtime. More than twice the proposal limit, because reads wait too.
 const SLOTS: usize = 1 << 14;
-/// etcd's distance between commit and apply at which it refuses (`maxGapBetweenApplyAndCommitIndex`).
+/// Default limit on in-flight proposals: etcd's `maxGapBetweenApplyAndCommitIndex`.
 pub(super) const MAX_IN_FLIGHT: usize = 5_000;
-/// What proposals in flight may hold in memory; they are held about three times (entry, log buffer, batch).
+/// Maximum bytes of in-flight proposals. Each is held about three times (entry, log buffer, batch).
 pub(super) const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 
-/// What may be in flight beyond that if it is urgent; and slots that nothing else gets.
+/// Extra in-flight capacity for urgent proposals. `RESERVED_SLOTS` is the equivalent for slots.
 const RESERVE: Load = Load { writes: 256, bytes: 8 << 20 };
 const RESERVED_SLOTS: usize = 2_048;
 
-/// Who gets in when there is little room.
+/// Admission priority under overload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
     Bulk,
-    /// What keeps leases, gives them up, or ends the trouble.
+    /// Requests that renew or revoke leases, or that help the cluster recover.
     Urgent,
 }
 
@@ -93,17 +98,17 @@ impl Ticket {
     }
 }
 
-/// What a waiter is told.
+/// The result delivered to a waiter.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Answer(Result<Answer, Error>),
-    /// The view that is published now holds everything that was acknowledged when the read asked.
+    /// On success, the published view includes every write acknowledged before the read began.
     Read(Result<(), Error>),
     /// None: no such lease.
     Lease(Result<Option<LeaseTime>, Error>),
 }
 
-/// What a handler waits for.
+/// The kind of request in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Proposal,
@@ -121,10 +126,10 @@ impl Kind {
     }
 }
 
-/// What proposals of all runtimes together hold.
+/// Counts the in-flight proposals of all runtimes.
 #[derive(Debug)]
 pub(super) struct InFlight {
-    /// So many at a time.
+    /// Maximum number of proposals.
     most: usize,
     proposals: AtomicUsize,
     bytes: AtomicUsize,
@@ -147,7 +152,7 @@ impl InFlight {
         }
     }
 
-    /// A large proposal is let in while there is any room, so that none is too large for ever.
+    /// Admits a proposal of any size if some capacity is free, so that large ones are not rejected forever.
     fn admit(&self, bytes: usize, urgency: Urgency) -> bool {
         let free = self.free(urgency);
         if free.writes == 0 || free.bytes == 0 {
@@ -171,7 +176,7 @@ enum Wait {
     Free,
     /// Its handler waits.
     Waiting(Option<Waker>),
-    /// The handler is gone, the outcome is not there yet: the slot still counts, because the proposal still does.
+    /// The handler is gone, but the slot stays occupied while its request is in flight.
     Abandoned,
     Ready(Outcome),
 }
@@ -201,7 +206,7 @@ struct Tray {
     carrier: Option<Waker>,
 }
 
-/// See the top of this file.
+/// One runtime's waiting requests and their results.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     runtime: u8,
@@ -252,7 +257,7 @@ impl Mailbox {
         Ok(Waiting { mailbox: Arc::clone(self), ticket })
     }
 
-    /// Queues a question about a lease.
+    /// Queues a lease query.
     pub(super) fn ask(self: &Arc<Self>, id: LeaseId, wish: LeaseWish, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut desk = lock(&self.desk);
         let urgency = if wish == LeaseWish::Nothing { Urgency::Bulk } else { Urgency::Urgent };
@@ -263,7 +268,7 @@ impl Mailbox {
         Ok(Waiting { mailbox: Arc::clone(self), ticket })
     }
 
-    /// From the member's threads: hands over outcomes, with one wake. Leaves `outcomes` empty.
+    /// Delivers results from a member thread with a single wake-up. Leaves `outcomes` empty.
     pub(super) fn deliver(&self, outcomes: &mut Vec<(Ticket, Outcome)>) {
         if outcomes.is_empty() {
             return;
@@ -281,7 +286,7 @@ impl Mailbox {
         }
     }
 
-    /// Makes the carrier look for waiters whose time is over.
+    /// Makes the dispatch task time out overdue waiters.
     pub(super) fn sweep(&self) {
         if lock(&self.desk).waiting() == 0 {
             return;
@@ -293,7 +298,7 @@ impl Mailbox {
         }
     }
 
-    /// Tells everybody who still waits.
+    /// Fails every pending request with `error`.
     pub(super) fn fail_all(&self, error: Error) {
         let mut desk = lock(&self.desk);
         let all: Vec<_> = (0..desk.slots.len()).filter(|slot| desk.slots[*slot].is_open()).collect();
@@ -304,7 +309,7 @@ impl Mailbox {
 }
 
 impl Slot {
-    /// Somebody waits, or waited, and no outcome has come.
+    /// Returns whether the slot is still waiting for a result.
     fn is_open(&self) -> bool {
         matches!(self.wait, Wait::Waiting(_) | Wait::Abandoned)
     }
@@ -350,7 +355,8 @@ impl Desk {
         self.free.push(u16::try_from(slot).expect("SLOTS fits 16 bits"));
     }
 
-    /// Puts an outcome into its slot. What comes late or twice finds the slot closed or of another generation.
+    /// Stores a result in its slot. A late or duplicate result is ignored, because the slot is closed or has another
+    /// generation.
     fn settle(&mut self, ticket: Ticket, outcome: Outcome, freed: &mut (usize, usize)) -> Option<Waker> {
         let place = self.slots.get_mut(ticket.slot())?;
         if place.generation != ticket.generation() || !place.is_open() {
@@ -383,7 +389,7 @@ impl Desk {
     }
 }
 
-/// A handler's wait. Dropped early, it leaves its slot to the outcome, or to the deadline.
+/// A future for a request's result. If it is dropped early, its slot is freed by the result or the deadline.
 #[derive(Debug)]
 pub(super) struct Waiting {
     mailbox: Arc<Mailbox>,
@@ -431,7 +437,7 @@ impl Drop for Waiting {
     }
 }
 
-/// The task of one runtime; see the top of this file. Ends when the member has stopped.
+/// The dispatch task of one runtime. See the module documentation.
 pub(super) struct Carrier {
     mailbox: Arc<Mailbox>,
     raft: Arc<Queue<Event>>,
@@ -450,7 +456,7 @@ impl Carrier {
         Self { mailbox, raft, now_ms, outcomes: Vec::new(), wakers: Vec::new() }
     }
 
-    /// The waker goes in before anything is taken out, so that what comes in between calls again.
+    /// Takes the delivered results. Registers the waker first, so that no delivery is missed.
     fn take_outcomes(&mut self, cx: &Context<'_>) {
         let mut tray = lock(&self.mailbox.tray);
         if !tray.carrier.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {

@@ -41,24 +41,23 @@ use crate::{
     watch::{HubOptions, Inbox},
 };
 
-/// Requests of watch streams that wait for the hub. Each stream has one or two; more than this many at once is a storm,
-/// and its streams are refused rather than queued.
+/// Maximum watch stream requests queued for the hub. Each stream has one or two. Beyond this, streams are rejected
+/// instead of queued.
 const MAX_WATCH_INPUTS: usize = 65_536;
 /// Changes that wait for the hub, in bytes. When it falls behind by more it reads them from the store.
 const MAX_PUBLISH_BYTES: usize = 32 << 20;
-/// Entries that a backup is given at a time.
+/// Bytes of log entries returned to a backup at a time.
 const SHIPPED_BYTES: u64 = 2 << 20;
-/// How long a clean stop waits for what is in flight: what a client would wait for its proposal.
+/// How long a clean stop waits for in-flight proposals. Equals the default request timeout.
 const DRAIN: Duration = Duration::from_secs(7);
-/// The same with other voters: what they do not answer soon they will not answer, and the others serve on.
+/// The same wait in a cluster with other voters. They either respond quickly or not at all, and keep serving.
 const DRAIN_AMONG_OTHERS: Duration = Duration::from_secs(1);
-/// How long a hand-over of leadership may take: raft gives up after an election timeout, and whoever stops this member
-/// waits for it.
+/// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
 const HAND_OVER: Duration = Duration::from_secs(1);
-/// How often a clean stop looks whether anything is still in flight; a sync takes about as long.
+/// Poll interval during a clean stop, about the duration of a sync.
 const DRAIN_LOOK: Duration = Duration::from_millis(5);
 
-/// What a running member is made of.
+/// The components from which a [`Replica`] is assembled.
 pub(super) struct Parts<Io: LogIo> {
     pub(super) identity: Identity,
     pub(super) start: RaftStart,
@@ -247,15 +246,15 @@ impl Running {
         Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
     }
 
-    /// Comes back once the entry is applied. Only for one that is committed and in the log.
+    /// Blocks until the entry is applied. It must be committed and in the log.
     fn wait_applied(&self, index: LogIndex) {
         while self.shared.applied() < index {
             std::thread::park_timeout(DRAIN_LOOK);
         }
     }
 
-    /// If this member leads others, lets another one lead, and comes back when one does, or when the attempt failed. Until
-    /// then, and after it, clients are served: what they propose meanwhile goes to the new leader.
+    /// Transfers leadership, if this member leads other voters, and blocks until that succeeds or times out. Clients
+    /// are still served, and their proposals go to the new leader.
     pub(super) fn hand_over(&self) {
         let shared = &self.shared;
         if !shared.leading() || shared.is_sole() {
@@ -263,7 +262,7 @@ impl Running {
         }
         let (began, term) = (Instant::now(), shared.term());
         self.events.push(Event::Abdicate);
-        // The new leader is known when its first message came.
+        // The new leader is known once its first message arrives.
         while began.elapsed() < HAND_OVER && !(shared.term() > term && shared.has_leader()) {
             std::thread::park_timeout(DRAIN_LOOK);
         }
@@ -272,14 +271,14 @@ impl Running {
         tracing::info!(target: "conclave", handed_over, took_ms, "handed leadership over before stopping");
     }
 
-    /// Refuses what is new, answers what is in flight, and makes everything durable.
+    /// Rejects new requests, completes those in flight, and makes everything durable.
     pub(super) fn stop(self) {
         self.shared.set_stopping();
         let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_AMONG_OTHERS };
         while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
             std::thread::park_timeout(DRAIN_LOOK);
         }
-        // From the front of the pipeline to its end: each thread finishes what it was given.
+        // Stop the threads in pipeline order, so that each drains its input.
         self.events.close();
         join(self.raft);
         join(self.log);
@@ -295,7 +294,7 @@ impl Running {
         join(self.space);
         self.scrub.stop();
         self.shared.fail_all(Error::Stopped);
-        // A next start finds nothing to apply again.
+        // Flush, so that the next start has nothing to replay.
         self.engine.flush();
     }
 }

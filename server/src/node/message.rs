@@ -1,4 +1,4 @@
-//! What members say to each other, as plain data. Only [`super::core`] knows how raft's own types look.
+//! Peer messages as plain data. Only [`super::core`] uses raft-rs's own types.
 
 use bytes::Bytes;
 
@@ -9,14 +9,13 @@ use crate::{
     types::{LeaseId, LogIndex, MemberId, Term},
 };
 
-/// Version of the protocol between members that is spoken here. One that breaks with it raises this number and speaks both
-/// for a while.
+/// Version of the peer protocol. An incompatible change must increment it and support both versions for a while.
 pub const PEER_PROTOCOL: u32 = 1;
 
-/// The kinds of message that cross the network. The names of raft's own are those of the Raft paper and thesis; the
-/// others are answered by the driver and never reach raft.
+/// The kinds of peer message.
 ///
-/// Leadership is handed over by the leader alone (its `TimeoutNow`), so a request for it is no message.
+/// Raft's own are named as in the Raft paper and thesis. The driver handles the others, which never reach Raft. There
+/// is no transfer request, since only the leader starts a transfer (with `TimeoutNow`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind {
     Append,
@@ -30,23 +29,22 @@ pub enum MessageKind {
     TimeoutNow,
     ReadIndex,
     ReadIndexResponse,
-    /// InstallSnapshot of the paper: names an archive. It goes with the archive, and raft sees it only once the archive
-    /// is staged.
+    /// The paper's InstallSnapshot. It travels with the snapshot, and Raft sees it only once that is staged.
     Snapshot,
     /// Proposals of the sender's clients, for the leader of the message's term and for no other (`forward`).
     Propose,
-    /// Proposals that came back: the leader they were sent to has not taken them, and never will.
+    /// Returned proposals, which the addressed leader has not accepted and never will.
     ProposeRefused,
-    /// Questions about leases, for the leader of the message's term, which alone keeps their time (`asks`).
+    /// Lease queries for the leader of the message's term (`asks`).
     LeaseAsk,
     LeaseAnswer,
-    /// A member that lost synced data asks up to where it has to catch up (`recovering`). The index is the last entry of
-    /// its state, 0 if that is not whole.
+    /// A member that lost synced data requests the index it must reach (`recovering`). `index` is its applied index, or
+    /// 0 if its state is incomplete.
     RecoverAsk,
     RecoverAnswer,
-    /// It has caught up, and its log ends at the index.
+    /// The sender has recovered, and its log ends at `index`.
     Recovered,
-    /// What the other member made of a stretch of entries that ends at the index (`compare`).
+    /// Requests the digest sum for a range of entries that ends at `index` (`compare`).
     CompareAsk,
     CompareAnswer,
 }
@@ -57,38 +55,38 @@ pub struct Message {
     pub kind: MessageKind,
     pub to: MemberId,
     pub from: MemberId,
-    /// 0 in ReadIndex: it is for whoever leads.
+    /// 0 for `ReadIndex`, which any leader may answer.
     pub term: Term,
     /// Term of the entry at `index`.
     pub log_term: Term,
     pub index: LogIndex,
-    /// Of Append; and, without index and term, the proposals of Propose and ProposeRefused and the context of ReadIndex
-    /// and its response.
+    /// The entries of `Append`. Also holds, without index and term, the proposals of `Propose` and `ProposeRefused`,
+    /// and the context of `ReadIndex` and its response.
     pub entries: Vec<LogEntry>,
     pub commit: LogIndex,
     pub commit_term: Term,
     pub reject: bool,
     pub reject_hint: LogIndex,
-    /// A follower that can only be helped by a snapshot says from where on.
+    /// The minimum snapshot index, if the follower requests a snapshot.
     pub request_snapshot: LogIndex,
-    /// Of a heartbeat: which ReadIndex round it confirms.
+    /// For a heartbeat, the ReadIndex round that it confirms.
     pub context: Bytes,
     pub priority: i64,
-    /// Of a snapshot: which archive.
+    /// For `Snapshot`, the snapshot's metadata.
     pub archive: Option<ArchiveMeta>,
-    /// What the kinds that raft does not know carry.
+    /// Extension data that Raft does not use.
     pub aside: Option<Box<Aside>>,
 }
 
 impl Message {
-    /// Everything but the entries.
+    /// Clones everything except the entries.
     #[must_use]
     pub fn clone_head(&self) -> Self {
         let (entries, context, archive) = (Vec::new(), self.context.clone(), self.archive.clone());
         Self { entries, context, archive, aside: self.aside.clone(), ..*self }
     }
 
-    /// One without anything beyond its kind and term.
+    /// Creates a message with all other fields zero or empty.
     #[must_use]
     pub fn new(kind: MessageKind, from: MemberId, to: MemberId, term: Term) -> Self {
         Self {
@@ -115,7 +113,7 @@ impl Message {
         Self { aside: Some(Box::new(aside)), ..self }
     }
 
-    /// Of Propose and ProposeRefused.
+    /// Returns the ID of a `Propose` or `ProposeRefused`.
     #[must_use]
     pub fn forward(&self) -> Option<Forward> {
         match self.aside.as_deref() {
@@ -124,7 +122,7 @@ impl Message {
         }
     }
 
-    /// Of LeaseAsk.
+    /// Returns the queries of a `LeaseAsk`.
     #[must_use]
     pub fn asks(&self) -> &[LeaseAsk] {
         match self.aside.as_deref() {
@@ -133,7 +131,7 @@ impl Message {
         }
     }
 
-    /// Of LeaseAnswer.
+    /// Returns the responses of a `LeaseAnswer`.
     #[must_use]
     pub fn answers(&self) -> &[LeaseAnswer] {
         match self.aside.as_deref() {
@@ -142,7 +140,7 @@ impl Message {
         }
     }
 
-    /// Of RecoverAsk and RecoverAnswer.
+    /// Returns the payload of a `RecoverAsk` or `RecoverAnswer`.
     #[must_use]
     pub fn recover(&self) -> Option<Recover> {
         match self.aside.as_deref() {
@@ -151,7 +149,7 @@ impl Message {
         }
     }
 
-    /// Of CompareAsk and CompareAnswer.
+    /// Returns the range start and sum of a `CompareAsk` or `CompareAnswer`.
     pub(super) fn stretch(&self) -> Option<(LogIndex, Option<u64>)> {
         match self.aside.as_deref() {
             Some(Aside::Stretch { after, sum }) => Some((*after, *sum)),
@@ -159,41 +157,40 @@ impl Message {
         }
     }
 
-    /// Whether it is what a follower answers its leader.
+    /// Returns whether this is a follower's response to its leader.
     pub(super) fn is_of_follower(&self) -> bool {
         matches!(self.kind, MessageKind::AppendResponse | MessageKind::HeartbeatResponse)
     }
 
-    /// Whether the message promises something that only a synced log can keep: that entries are held, or that a vote
-    /// was given. What promises nothing need not wait for a write that is under way.
+    /// Returns whether the message acknowledges entries or grants a vote, and so must wait for a pending sync.
     pub(super) fn promises(&self) -> bool {
         matches!(self.kind, MessageKind::AppendResponse | MessageKind::RequestVoteResponse)
     }
 }
 
-/// What raft's messages have no room for.
+/// A message extension: data for which Raft's messages have no field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Aside {
-    /// Of Propose and ProposeRefused: which of the proposer's messages it is.
+    /// For `Propose` and `ProposeRefused`: the message's ID.
     Forward(Forward),
-    /// Of LeaseAsk: what the sender's handlers want to know.
+    /// For `LeaseAsk`: the queries.
     Asks(Vec<LeaseAsk>),
-    /// Of LeaseAnswer.
+    /// For `LeaseAnswer`: the responses.
     Answers(Vec<LeaseAnswer>),
-    /// Of RecoverAsk and RecoverAnswer.
+    /// For `RecoverAsk` and `RecoverAnswer`.
     Recover(Recover),
-    /// Of CompareAsk and CompareAnswer: behind which entry it begins; and the answer, if there is one.
+    /// For `CompareAsk` and `CompareAnswer`: the range's exclusive start, and the sum if known.
     Stretch { after: LogIndex, sum: Option<u64> },
-    /// Of AppendResponse and HeartbeatResponse: the sender has taken an archive that is not its state yet.
+    /// For `AppendResponse` and `HeartbeatResponse`: the sender is installing a snapshot.
     Installing,
-    /// Of Heartbeat: who puts in an archive of this leader need not hurry.
+    /// For `Heartbeat`: the receiver may throttle its snapshot install.
     MayRest,
 }
 
-/// Which question of a recovering member this is, or answers.
+/// The ID and status of a recovery request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recover {
-    /// Drawn at random in each life of who asks: what an earlier life was told no longer counts.
+    /// Chosen at random on each boot of the requester, so that responses to earlier boots are ignored.
     pub question: u64,
     pub state: RecoverState,
 }
@@ -201,17 +198,17 @@ pub struct Recover {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoverState {
     Asks,
-    /// Whoever answers does not lead.
+    /// The responder is not the leader.
     Follows,
-    /// It recovers itself.
+    /// The responder is also recovering.
     Recovers,
-    /// It leads, and has not yet proven it since the question came.
+    /// The responder leads, but has not confirmed that since the request arrived.
     Confirms,
-    /// It led when the question came, and its log ended at the message's index then.
+    /// The responder led when the request arrived, and its log then ended at the message's index.
     Target,
 }
 
-/// Which message with proposals this is: the number never comes again in the proposer's life, and lives are in order.
+/// Identifies a message of forwarded proposals. `number` is unique within one boot, and `life` orders boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forward {
     /// Counts the openings of the proposer's raft log.
@@ -219,7 +216,7 @@ pub struct Forward {
     pub number: u64,
 }
 
-/// A question about a lease, and the slot of the handler that asks.
+/// A lease query, with the requesting handler's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseAsk {
     pub ticket: Ticket,
@@ -227,15 +224,15 @@ pub struct LeaseAsk {
     pub wish: LeaseWish,
 }
 
-/// What is to be done with a lease before its time is told.
+/// The operation to perform on a lease before reporting its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseWish {
     Nothing,
-    /// For a session by the stream of that number, for any other lease by 0.
+    /// Renews the lease. `stream` is a session's stream number, or 0 for other leases.
     Renew {
         stream: u64,
     },
-    /// That stream of a session broke.
+    /// Shortens a session because its stream broke.
     Hasten {
         stream: u64,
         left_ms: u64,
@@ -248,7 +245,7 @@ impl LeaseWish {
         matches!(self, Self::Renew { .. })
     }
 
-    /// Done once or twice, it is the same.
+    /// Performs the operation. Safe to repeat.
     pub fn carry_out(self, expiry: &mut Expiry, id: LeaseId, now_ms: u64) {
         match self {
             Self::Nothing => {}
@@ -261,15 +258,15 @@ impl LeaseWish {
     }
 }
 
-/// The answer to the question with the same ticket.
+/// The response to the query with the same token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseAnswer {
     pub ticket: Ticket,
-    /// None: there is no such lease, or it ran out.
+    /// `None` if the lease does not exist or has expired.
     pub lease: Option<LeaseTime>,
 }
 
-/// Time of a lease, in ms.
+/// A lease's remaining and granted time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTime {
     pub remaining_ms: i64,

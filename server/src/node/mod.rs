@@ -1,83 +1,88 @@
-//! The I/O shell: raft, the threads around it, and the only async door to them.
+//! Connects Raft and the state machine to threads, clocks and disks, and provides their only async interface.
 //!
-//! `node` promises that what a client was told is durable and can be read by everybody, that no thread waits for another
-//! one's disk or peer, and that whatever clients do, what waits in here is bounded. Raft itself and the state machine are
-//! pure; here they meet threads, clocks and disks.
+//! Acknowledged writes are durable and readable by all clients. No thread waits on another's disk or peer, and all
+//! queues are bounded under any load.
 //!
 //! # Threads
-//! The first six threads each run one stage of a [`Replica`]: they wait for input and call its `step`. The simulator steps
-//! the same stages through [`Stepped`], with its own [`Host`] and [`Volume`].
 //!
-//! | thread | owns | blocks on |
-//! |---|---|---|
-//! | raft | [`Driver`]: all of raft | its queue, until the next tick |
-//! | log | the raft log's writing side | its queue, writes, one sync a batch |
-//! | apply | the state machine | its queue, the engine |
-//! | watch | the hub | its inbox |
-//! | feeder | nothing | its queue, reads of the log, rests |
-//! | reclaim | nothing | flushes, dropping history |
-//! | scrub, backup | nothing | reads of all there is, rests |
-//! | space | nothing | its clock, `statvfs` |
-//! | archives-in, archives-out | nothing; a thread more for each transfer | pipes, the staged file |
-//! | each runtime's carrier task | nothing | nothing |
+//! Six threads each run one stage of a [`Replica`], waiting for input and calling its `step`. The simulator runs the
+//! same stages through [`Stepped`], with its own [`Host`] and [`Volume`].
 //!
-//! To wake a thread is dear, so one that sleeps may be stood in for (`queue`): the raft thread by who brings it work, and a sole
-//! voter's apply thread by the log thread. A lone put then passes two threads, not four.
+//! - `raft` owns the [`Driver`]. It blocks on its queue until the next tick.
+//! - `log` owns the log's writer. It blocks on its queue, writes and one sync per batch.
+//! - `apply` owns the state machine. It blocks on its queue and the engine.
+//! - `watch` owns the hub. It blocks on its inbox.
+//! - `feeder` blocks on its queue, log reads and pauses.
+//! - `reclaim` blocks on flushes and on dropping history.
+//!
+//! The others own no state:
+//!
+//! - `scrub` and `backup` block on full scans and pauses.
+//! - `space` blocks on its timer and `statvfs`.
+//! - `archives-in` and `archives-out` start a thread per snapshot transfer, which blocks on its connection and the
+//!   staged file.
+//! - Each runtime's dispatch task never blocks.
+//!
+//! Waking a thread is expensive, so another thread may run a sleeping one's step (`queue`). Producers do so for the
+//! Raft thread, and on a sole voter the log thread does so for apply. A single put then crosses two threads instead of
+//! four.
 //!
 //! # Invariants
-//! - *All calls to raft are in [`Driver::drive`]*, which knows no thread, clock or disk, and draws election timeouts from
-//!   a seed: the raft thread and the simulator run the same code (`a_seed_decides_a_run`; a test of the house finds
-//!   `RawNode` in one file).
-//! - *Nothing that promises durability leaves before its sync.* Votes and acknowledgements are [`Held`], and come out only
-//!   for a [`log::Persisted`], which only the log store makes (assert in [`Held::release`]; script `three_voters`).
-//! - *Nothing is applied that this member has not persisted* (assert in `tests::group`, over random schedules).
-//! - *Whatever was answered can be read.* Apply publishes its view before it answers (`apply_thread`), and the door of
-//!   local reads closes before a vote leaves (`handle` has the argument).
-//! - *Who waits is answered once or told that its time is over*, and a slot is never another's (`tests::mailboxes`).
-//! - *A proposal is appended at most once*, though it may be sent to another member, come back, be sent again, and be
-//!   repeated by the network (`forward` has the argument; script `forwarding`, `tests::random`).
-//! - *A renewal is answered by a leader that proved itself after it moved the deadline* (`lease_desk`, `tests::leases`).
-//! - *No message stops this member*, whatever it holds (`core::admit`, `tests::crafted`).
-//! - *A state is another member's as a whole or not at all*, whatever call the process dies in while an archive comes,
-//!   the log begins anew and the state is put in (`archive_torture` in the test crate, `tests::archives`).
-//! - *Who lost synced data promises nothing* before it has everything again that it may have promised (`recovering` has the
-//!   proof; process test `recovering`, `archive_torture` dies at each disk call of the way).
-//! - *No member gives its state up that the others need*, and none serves on that a majority contradicts (`integrity`; process
-//!   test `calm::integrity`).
-//! - *The raft thread reads no disk for a follower*: old entries are read by the feeder, a piece at a time, and a follower
-//!   has two pieces under way (`tests::feeding`).
-//! - *History and log that an open archive needs stay* until nobody reads it (`archives` has the argument).
-//! - *Raft's membership is the state's*: it is computed and stored by apply, raft is told before its applied index passes
-//!   the entry, and comes to the same (assert in `drive`, script `membership`). One change at a time, none before the term's
-//!   first commit (`changes`).
-//! - *Nobody learns of a change of the membership from a member that could forget it* (`drive::withheld`; process test
+//!
+//! - All calls to Raft are in [`Driver::drive`], which uses no thread, clock or disk, and draws election timeouts from
+//!   a seed (`a_seed_decides_a_run`; a `tidy` check confines `RawNode` to one file).
+//! - Votes and acknowledgements are [`Held`] until synced. Releasing them takes a [`log::Persisted`], which only the
+//!   log store creates (assertion in [`Held::release`]; script `three_voters`).
+//! - Only locally persisted entries are applied (assertion in `tests::group`, over random schedules).
+//! - Acknowledged writes are readable. Apply publishes its view before responding (`apply_thread`), and local reads are
+//!   disabled before a vote is sent (see `handle`).
+//! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
+//! - A proposal is appended at most once, even if forwarded, rejected, resent or duplicated (see `forward`; script
+//!   `forwarding`, `tests::random`).
+//! - A leader acknowledges a renewal only after extending the deadline and then confirming its leadership
+//!   (`lease_desk`, `tests::leases`).
+//! - No peer message can stop this member (`core::admit`, `tests::crafted`).
+//! - A snapshot is installed atomically, despite a crash at any point in receiving it, restarting the log or replacing
+//!   the state (`archive_torture` in the test crate, `tests::archives`).
+//! - A member that lost synced data acknowledges nothing until it again has all that it may have acknowledged (see
+//!   `recovering`; process test `recovering`; `archive_torture` crashes at each disk call).
+//! - No member discards a state that the others need, or keeps serving one that a majority contradicts (`integrity`;
+//!   process test `calm::integrity`).
+//! - The Raft thread never reads the disk for a follower. The feeder does, with two batches in flight per follower
+//!   (`tests::feeding`).
+//! - History and log needed by an open snapshot are kept until its last reader finishes (see `archives`).
+//! - Raft's membership equals the state's. Apply computes and stores it, and Raft must reach the same result before its
+//!   applied index passes the entry (assertion in `drive`, script `membership`). Changes run one at a time, and not
+//!   before the term's first commit (`changes`).
+//! - A member reveals a membership change only once its commit is durable (`drive::withheld`; process test
 //!   `who_is_left_knows_it_after_a_crash`).
-//! - *One data folder an id, for ever*: a newcomer claims its id through the log before its raft starts (`joining`).
-//! - *Everything is bounded*: proposals in flight by number and bytes, waiting reads by slots, messages by the queue's
-//!   bound, what is not applied by raft's own limit, the log above the flushed index by the reclaim thread.
-//! - *What would grow the store past its quota is refused before it is proposed*, and by an alarm in the log from then on
-//!   (`quota` has the argument; process test `quota`).
-//! - *A thread that cannot go on stops the process* (`thread`), with nothing promised that is not kept.
+//! - Each ID is permanently bound to one data directory. A new member claims it through the log before starting Raft
+//!   (`joining`).
+//! - Everything is bounded: in-flight proposals by count and bytes, waiting reads by slots, messages by their queue,
+//!   unapplied entries by Raft's limit, and the log above the flushed index by the reclaim thread.
+//! - A write that would exceed the quota is rejected before it is proposed, and later ones by a replicated alarm (see
+//!   `quota`; process test `quota`).
+//! - A thread that cannot continue stops the process (`thread`), without losing anything acknowledged.
 //!
-//! # Life of a put
-//! On a follower the third part of step 2 is the leader's: the driver sends what was proposed to it, and the entry comes
-//! back with what is committed.
+//! # The path of a put
 //!
-//! 1. `Handle::propose` takes a slot of its runtime's mailbox; the slot's ticket becomes the sequence of the entry's
-//!    request id. The carrier task hands everything that the runtime's handlers proposed in this turn to the raft thread.
-//! 2. The raft thread takes all that waits and drives raft once: one batch of entries for all of it.
-//! 3. The log thread merges the batches that gathered meanwhile, writes and syncs once, lets go what was held, reports.
-//! 4. Raft commits; the apply thread applies what is committed in one engine batch, publishes the view, tells the watch
-//!    hub, the lease keeper and the readers that waited for the index.
-//! 5. The outcomes of the batch go to each runtime in one hand-over with one wake; its carrier lets the handlers go.
+//! 1. `Handle::propose` takes a slot in its runtime's mailbox, whose token becomes the sequence number of the entry's
+//!    request ID. The dispatch task passes the runtime's pending proposals to the Raft thread.
+//! 2. The Raft thread drives Raft once, making one batch of entries. A follower instead forwards the proposals to the
+//!    leader and receives the entries from it.
+//! 3. The log thread merges the queued batches, writes and syncs once, reports to Raft and releases the held messages.
+//! 4. Raft commits. The apply thread applies one engine batch, publishes the view, and notifies the watch hub, the
+//!    lessor and waiting readers.
+//! 5. Each runtime receives its results with one wake-up, and its dispatch task releases the handlers.
 //!
-//! # Not here
-//! What entries mean (`state`), what a version or a level is (`version`), who is told of changes (`watch`), when a lease
-//! runs out (`lease::Expiry`), gRPC (`api`). Messages for other members end in `transport`, whose queues the room `peer`
-//! empties and fills. What an archive is: `snapshot`.
+//! # Related modules
 //!
-//! References: Ongaro's thesis, sections 3 (raft), 6.4 (ReadIndex), 9.6 (PreVote), 10.2.1 (writing in parallel);
-//! raft-rs 0.7.0 for the contract of its `Ready`.
+//! `state` interprets entries, `version` defines versions and feature levels, `watch` notifies watchers,
+//! `lease::Expiry` tracks deadlines, `api` serves gRPC, and `snapshot` defines the snapshot format. `peer` drains and
+//! fills the queues in `transport`.
+//!
+//! References: Ongaro's thesis, sections 3 (Raft), 6.4 (ReadIndex), 9.6 (PreVote) and 10.2.1 (parallel writes); raft-rs
+//! 0.7.0 for the `Ready` contract.
 
 mod message;
 
@@ -217,7 +222,7 @@ pub use self::{
     volume::{Area, Mounted, Volume},
 };
 
-/// What a proposal came to.
+/// The result of an applied proposal.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub reply: Reply,
@@ -225,7 +230,7 @@ pub struct Answer {
     pub term: Term,
 }
 
-/// Where this member stands; read from atomics, never blocks.
+/// This member's status, read from atomics without blocking.
 #[derive(Clone, Copy, Debug)]
 pub struct Status {
     pub cluster: ClusterId,

@@ -1,15 +1,16 @@
-//! Work for one member that goes on beside what clients of all members wait for.
+//! Throttles background work, such as sending old entries or a snapshot, to limit its impact on clients.
 //!
-//! Sending old entries or an archive costs the leader's disk and processor, and the follower's acknowledgements tell how
-//! long it takes with them. A fixed rate would be too fast for one machine and too slow for another. So such work takes a
-//! share of the *time*: after each piece it rests a few times as long as the piece took, as long as clients write.
-//! Whatever is contended, a disk, a processor or a link, makes a piece take longer, and the rest with it.
+//! No fixed rate suits every machine, so the work gets a share of the *time*. While clients write, it pauses after each
+//! chunk for a multiple of the chunk's duration, which includes waiting for acknowledgements. Contention for disk, CPU
+//! or network lengthens both.
 //!
-//! That alone knows no end: where cores and disk are busy a piece mostly waits its turn, and that wait is multiplied too
-//! (`docs/decisions/background-work.md`). A copy of the state therefore has a least rate too, and rests only while it is ahead of that.
+//! On a busy machine this multiplies queueing delay too, and the work might never finish. A copy of the state therefore
+//! also has a minimum rate, and pauses only while ahead of it.
 //!
-//! A low priority does not take a thread off its core at once: who wakes may wait for the end of its time slice, and a put wakes some
-//! ten threads in a row. So within a piece the work offers its core again and again, if it can afford to (`docs/decisions/background-work.md`).
+//! A low-priority thread is not preempted immediately, and a put wakes about ten threads in sequence, each of which may
+//! wait for a time slice. So the work also yields the CPU regularly within a chunk, if it is on schedule.
+//!
+//! See `docs/decisions/background-work.md`.
 
 use std::{
     thread,
@@ -18,23 +19,24 @@ use std::{
 
 use crate::types::LogIndex;
 
-/// A piece that took longer was waited for, by nobody's work: a follower that was away, or nothing to be sent.
+/// Maximum pause. A chunk that would earn more was mostly idle, as when the follower was down or there was nothing to
+/// send.
 const LONGEST_REST: Duration = Duration::from_millis(250);
 
-/// So much of a delay is made up for. More, and clients would go without rests for long after a stall that they suffered too.
+/// Maximum delay to make up. More would disable pauses for long after a stall that clients suffered too.
 const MOST_OWED: Duration = Duration::from_secs(2);
 
-/// Bytes a second of a copy that passes over the state twice, as a newcomer's does: a GiB in 49 s.
+/// Minimum rate in bytes per second. A new member's copy makes two passes over the state, so 1 GiB takes 49 s.
 pub(super) const LEAST_RATE: u32 = 44_000_000;
 
-/// Read between two offers of the core: less than a tenth of a millisecond.
+/// Bytes processed between CPU yields, which takes under 0.1 ms.
 pub const TURN_BYTES: usize = 16 << 10;
 
-/// Clients have ceased to write when nothing was applied for so long. A piece takes less time than a batch does, so that nothing was
-/// applied since the piece before says nothing.
+/// Writes have stopped if nothing was applied for this long. Comparing consecutive chunks is not enough, since a chunk
+/// is faster than a write batch.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// Whether clients write.
+/// Detects whether clients are writing.
 #[derive(Debug)]
 pub(super) struct Writes {
     applied: LogIndex,
@@ -54,57 +56,57 @@ impl Writes {
     }
 }
 
-/// See the top of this file.
+/// A throttle for one background job.
 #[derive(Debug)]
 pub struct Pace {
     since: Instant,
-    /// Rests are so many times as long as the work.
+    /// Ratio of pause to work time.
     rest: f32,
     schedule: Option<Schedule>,
-    /// Whether the last rest was left out.
+    /// Whether the last pause was skipped.
     hurries: bool,
-    /// Since the core was offered.
+    /// Bytes since the last yield point.
     bytes: usize,
 }
 
-/// When pieces have to be done at the least rate.
+/// Chunk deadlines at the minimum rate.
 #[derive(Debug)]
 struct Schedule {
     began: Instant,
     piece: Duration,
-    /// Of the last piece, from `began`.
+    /// Deadline of the last chunk, relative to `began`.
     due: Duration,
 }
 
 impl Schedule {
-    /// A piece is done: how much too early.
+    /// Records a finished chunk and returns how far ahead of schedule it is.
     fn ahead(&mut self, now: Instant) -> Duration {
         let now = now - self.began;
         self.due = (self.due + self.piece).clamp(now.saturating_sub(MOST_OWED), now + LONGEST_REST);
         self.due.saturating_sub(now)
     }
 
-    /// Whether the piece that is under way can still be done in time.
+    /// Returns whether the current chunk can still meet its deadline.
     fn is_kept(&self, now: Instant) -> bool {
         now < self.began + self.due + self.piece
     }
 }
 
 impl Pace {
-    /// Rests are `rest` times as long as the work.
+    /// Creates a throttle that pauses `rest` times as long as it works.
     #[must_use]
     pub fn new(rest: f32) -> Self {
         Self { since: Instant::now(), rest, schedule: None, hurries: false, bytes: 0 }
     }
 
-    /// Rests do not make pieces of `piece_bytes` slower than `rate` bytes a second.
+    /// Limits pauses so that chunks of `piece_bytes` achieve at least `rate` bytes per second.
     #[must_use]
     pub fn at_least(self, rate: u32, piece_bytes: usize) -> Self {
         let piece = Duration::from_secs(piece_bytes as u64) / rate;
         Self { schedule: Some(Schedule { began: self.since, piece, due: Duration::ZERO }), ..self }
     }
 
-    /// A piece of work is done. Comes back after the rest; there is none if the work must not be slowed down.
+    /// Pauses after a finished chunk, unless `hurry` is set.
     pub fn rest(&mut self, hurry: bool) {
         let now = Instant::now();
         let rest = self.rest_at(now);
@@ -115,7 +117,7 @@ impl Pace {
         (self.since, self.hurries) = (Instant::now(), hurry);
     }
 
-    /// So many bytes of a piece are done. Now and then whoever waits for this core gets it.
+    /// Records progress within a chunk, and periodically yields the CPU.
     pub fn passed(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= TURN_BYTES {
@@ -126,7 +128,7 @@ impl Pace {
         }
     }
 
-    /// Where the cores are taken, who gives one up does not get it back soon.
+    /// Returns whether there is time to yield. On a saturated machine a yield can take long.
     fn can_wait(&self, now: Instant) -> bool {
         !self.hurries && self.schedule.as_ref().is_none_or(|schedule| schedule.is_kept(now))
     }
@@ -162,7 +164,8 @@ mod tests {
         assert!(began.elapsed() >= Duration::from_millis(20), "{:?}", began.elapsed());
     }
 
-    /// Milliseconds that pieces take with their rests, when each is so many of work and the least rate allows ten.
+    /// Returns the total milliseconds, including pauses, for chunks with the given work times. The minimum rate allows
+    /// 10 ms each.
     fn took(work: impl IntoIterator<Item = u64>) -> u128 {
         let mut pace = Pace::new(4.0).at_least(100, 1);
         let began = pace.since;

@@ -1,13 +1,11 @@
-//! A connection for one archive, as node sees it: frames go in at one end and come out at the other.
+//! A bidirectional frame channel that represents one snapshot connection.
 //!
-//! What is sent, in which order and when it is enough is decided by sync structs on node's side, in a thread of its own,
-//! because it reads and writes disks. The room `peer` only moves the frames, finds out when the other member is gone, and
-//! then drops its end: whoever waits at this end learns of it by getting nothing. A new pipe goes on where the old one
-//! ended, since chunks are numbered.
+//! `node` runs the transfer protocol synchronously on its own thread, because it uses the disk. `peer` only relays
+//! frames, and drops its end when the connection fails. Chunks are numbered, so a new pipe resumes where the old one
+//! ended.
 //!
-//! *Bound:* [`WAITING`] frames in each direction. An archive has fewer chunks than that under way, so a pipe that is full
-//! is one whose other end does not keep to the protocol, and it is closed. Nobody waits at an end for ever: a connection
-//! may be alive while the thread behind it hangs.
+//! Each direction holds [`WAITING`] frames, more than a transfer has in flight. A full pipe therefore indicates a
+//! protocol violation and is closed. Receives have a timeout, since a connection can outlive a hung thread.
 
 use std::{
     sync::Arc,
@@ -23,12 +21,13 @@ use crate::{
     types::MemberId,
 };
 
-/// Above the window of a transfer (`snapshot::WINDOW_CHUNKS`) with its beginning and its end; chunks have 256 KiB.
+/// Capacity per direction. Exceeds the transfer window (`snapshot::WINDOW_CHUNKS` of 256 KiB) plus the first and last
+/// frames.
 const WAITING: usize = 16;
-/// Pipes that wait to be connected, or to be taken by who receives. There is a transfer to each follower at most.
+/// Maximum pipes waiting to be connected or accepted. There is at most one transfer per follower.
 pub(super) const WAITING_PIPES: usize = 16;
 
-/// One end. The other one is gone when nothing can be sent or received any more.
+/// One end of a pipe. Sends and receives fail once the other end is dropped.
 #[derive(Debug)]
 pub struct Pipe<Out, In> {
     member: MemberId,
@@ -36,9 +35,9 @@ pub struct Pipe<Out, In> {
     back: mpsc::Receiver<In>,
 }
 
-/// The end of who has the archive, and, in `peer`, of who moves frames for the one that wants it.
+/// The snapshot sender's end. On the receiving member, `peer` holds it.
 pub type Giving = Pipe<ToReceiver, ToSender>;
-/// The end of who wants the archive, and, in `peer`, of who moves frames for the one that has it.
+/// The snapshot receiver's end. On the sending member, `peer` holds it.
 pub type Taking = Pipe<ToSender, ToReceiver>;
 
 /// Both ends of a connection with a member.
@@ -56,13 +55,13 @@ impl<Out, In> Pipe<Out, In> {
         self.member
     }
 
-    /// False: the connection is gone, or is of no more use.
+    /// Sends a frame. Returns `false` if the pipe is closed or full, and so unusable.
     #[must_use]
     pub fn send(&self, frame: Out) -> bool {
         self.out.try_send(frame).is_ok()
     }
 
-    /// Blocks until a frame comes. None: the connection is gone, or nothing came in time.
+    /// Blocks for the next frame. Returns `None` on disconnection or timeout.
     pub fn receive(&mut self, within: Duration) -> Option<In> {
         let until = Instant::now() + within;
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
@@ -75,7 +74,7 @@ impl<Out, In> Pipe<Out, In> {
         }
     }
 
-    /// For the room `peer`, which waits for neither direction alone.
+    /// Returns both channels, so that `peer` can wait on them together.
     pub fn split(&mut self) -> (&mpsc::Sender<Out>, &mut mpsc::Receiver<In>) {
         (&self.out, &mut self.back)
     }

@@ -1,12 +1,12 @@
-//! What this member's clients propose, and what other members send it to propose.
+//! Routes local and forwarded proposals.
 //!
-//! A proposal is in one place at a time: *parked* here while nobody is known who could take it, handed to raft, or on its
-//! way to the leader in a message that is sent once (`forward` has the argument why it is appended at most once). From
-//! raft and from the way nothing comes back but the applied entry, or the leader's word that it did not take it. Then, and
-//! while leadership is being handed over here, the proposal is parked and made again: its client need not know of the
-//! change of leader. The same happens to a proposal that was lost with its leader (see `outstanding`).
+//! A proposal is in one place at a time: *parked* here until a leader can take it, passed to Raft, or in a message sent
+//! once to the leader (see `forward` for why it is appended at most once).
 //!
-//! *Bounds.* As many are parked as may be in flight, and as long as a client waits.
+//! A proposal is parked and retried if the leader rejects it, during a local leadership transfer, or if it was lost
+//! with its leader (see `outstanding`). Leader changes are thus invisible to the client.
+//!
+//! Parked proposals are bounded by the in-flight limits and the request timeout.
 
 use std::collections::VecDeque;
 
@@ -27,10 +27,10 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// A message with proposals is about as large as one with entries at most, unless one proposal is larger.
+/// Maximum bytes of proposals per message, as for appends, unless a single proposal is larger.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// After a leader refused, it is asked again only so much later, unless another one leads: a hand-over that fails is
-/// given up after an election timeout. Raft's heartbeat interval.
+/// Delay before retrying with the same leader after a rejection, since a failing transfer lasts an election timeout.
+/// Equals the default heartbeat interval.
 const HOLD_MS: u64 = 100;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ struct Parked {
     since_ms: u64,
 }
 
-/// See the top of this file.
+/// This member's parked and outstanding proposals.
 #[derive(Debug)]
 pub(super) struct Proposals {
     member: MemberId,
@@ -47,20 +47,20 @@ pub(super) struct Proposals {
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
-    /// The leader of this term refused; it is left in peace until then.
+    /// The term whose leader rejected proposals, and the time until which none are sent to it.
     held: Option<(Term, u64)>,
-    /// Number of the last message with proposals of this life.
+    /// Number of the last proposal message sent in this boot.
     number: u64,
-    /// Messages that came back.
+    /// Numbers of the messages that were rejected or unsent.
     returned: Seen,
     intake: Intake,
     pub(super) outstanding: Outstanding,
 }
 
-/// Who can take proposals now.
+/// Where proposals can go now.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Road {
-    /// Nobody is known.
+    /// No leader can take them now.
     None,
     /// This member, as leader.
     Here,
@@ -91,7 +91,7 @@ impl Proposals {
         self.intake.lead(term);
     }
 
-    /// What can be made now: those that waited, and these behind them. What cannot is parked.
+    /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now.
     pub(super) fn ready(
         &mut self,
         now_ms: u64,
@@ -115,7 +115,7 @@ impl Proposals {
         self.parked.drain(..).map(|parked| parked.proposal).chain(fresh).collect()
     }
 
-    /// Proposals that nobody was there to take for as long as a client waits are not made at all.
+    /// Rejects the proposals that have been parked for the whole request timeout.
     fn give_up(&mut self, now_ms: u64, rejected: &mut Rejected) {
         while let Some(parked) = self.parked.front()
             && now_ms >= parked.since_ms + self.timeout_ms
@@ -139,7 +139,7 @@ impl Proposals {
         !self.parked.is_empty()
     }
 
-    /// These can be made later: nobody has taken them.
+    /// Parks proposals that no leader has accepted, for a later attempt.
     pub(super) fn park(&mut self, now_ms: u64, proposals: Vec<Proposal>, rejected: &mut Rejected) {
         for proposal in proposals {
             if self.parked.len() < MAX_IN_FLIGHT && self.parked_bytes < MAX_IN_FLIGHT_BYTES {
@@ -151,7 +151,7 @@ impl Proposals {
         }
     }
 
-    /// The messages that take proposals to the leader of the term: each is sent once.
+    /// Packs proposals into messages for the leader of `term`. Each message is sent once.
     pub(super) fn forward(
         &mut self,
         now_ms: u64,
@@ -184,9 +184,9 @@ impl Proposals {
         Message { entries, ..message }.with(Aside::Forward(forward))
     }
 
-    /// Judges a message with proposals of another member. `leads_in`: the term in which this member leads.
+    /// Decides the action for forwarded proposals. `leads_in` is the term in which this member leads, if any.
     pub(super) fn judge(&mut self, message: &Message, leads_in: Option<Term>) -> Fate {
-        // What cannot be decoded would stop every member that applies it, so it is not taken from anybody.
+        // An undecodable entry would stop every member that applies it.
         let readable = |entry: &LogEntry| {
             entry::Entry::decode(entry.data.clone())
                 .is_ok_and(|entry| entry.header.is_some() && entry.command.is_some())
@@ -198,8 +198,8 @@ impl Proposals {
         self.intake.judge(message.from, message.term, forward, leads_in == Some(message.term))
     }
 
-    /// A leader did not take these proposals of ours, or they did not leave. Those for which somebody may wait are made
-    /// again, once; unless it had too much to do (`reject`).
+    /// Handles local proposals that were rejected or never sent. Parks each outstanding one for a retry, or fails it if
+    /// the leader was overloaded (`reject`). Ignores duplicates.
     pub(super) fn came_back(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
         let Some(Forward { life, number }) = message.forward() else { return };
         if life != self.life || number > self.number || !self.returned.mark(number) {
@@ -221,7 +221,7 @@ impl Proposals {
     }
 }
 
-/// The answer to a message of which nothing was taken. `overloaded`: there was too much to do for it.
+/// Builds the rejection of a proposal message. `overloaded` marks overload as the cause.
 pub(super) fn refusal(message: Message, overloaded: bool) -> Message {
     Message {
         entries: message.entries,
@@ -231,7 +231,7 @@ pub(super) fn refusal(message: Message, overloaded: bool) -> Message {
     }
 }
 
-/// A proposal has no place in the log yet.
+/// Wraps a proposal as an entry without index or term.
 fn unplaced(data: Bytes) -> LogEntry {
     LogEntry { index: LogIndex(0), term: Term(0), kind: EntryKind::Normal, data }
 }

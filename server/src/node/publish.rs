@@ -1,4 +1,4 @@
-//! A member tells the others its name and where clients reach it, until the table says so.
+//! Proposes this member's name and client URLs until the membership table has them.
 
 use conclave_proto::conclave::raft::v1::{MemberPublish, command};
 
@@ -7,7 +7,7 @@ use crate::{members, mvcc::Published, types::MemberId};
 /// A proposal may be lost with a leader. Applying this one twice is harmless.
 const RETRY_MS: u64 = 1_000;
 
-/// See the top of this file.
+/// Publishes this member's name and client URLs, with retries.
 #[derive(Debug)]
 pub struct Publisher {
     member: MemberId,
@@ -23,7 +23,7 @@ impl Publisher {
         Self { member, name, client_urls, done: false, next_ms: 0 }
     }
 
-    /// The command, if the table does not say it yet and it was not proposed just now.
+    /// Returns the command to propose, if the table is outdated and the retry interval has passed.
     pub(super) fn due(&mut self, now_ms: u64, published: &Published) -> Option<command::Kind> {
         if self.done {
             return None;

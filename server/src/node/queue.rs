@@ -1,12 +1,12 @@
-//! The way into one of node's threads: many may push, one takes everything that waits at once.
+//! A multi-producer queue whose consumer thread takes all items at once.
 //!
-//! A push wakes the thread only if it sleeps, so under load a hand-over costs one uncontended lock. The queue itself has
-//! no bound: each use of it says what bounds it (proposals and reads are bounded by the mailboxes' slots, batches and
-//! committed entries by what raft may have uncommitted, messages by [`Queue::offer`]).
+//! A push wakes the thread only if it sleeps, so under load it costs one uncontended lock. The queue is unbounded, and
+//! each user documents its bound: mailbox slots for proposals and reads, Raft's uncommitted limit for batches and
+//! committed entries, and [`Queue::offer`] for messages.
 //!
-//! To wake a thread costs more than a step of raft, in time as in CPU. So a thread that sleeps may be *stood in for*: who
-//! hands something over does the step himself ([`Queue::attend`]). One at a time has the turn, and items are taken in
-//! their order whoever takes them (`tests::schedules`). Under load the thread is awake, and is a stage of a pipeline.
+//! Waking a thread costs more latency and CPU than a Raft step. So while the consumer sleeps, a producer may run its
+//! step inline ([`Queue::attend`]). Only one thread steps at a time, and items are processed in order
+//! (`tests::schedules`). Under load the consumer stays awake as a pipeline stage.
 
 use std::{
     sync::{Arc, OnceLock, PoisonError, Weak},
@@ -15,15 +15,15 @@ use std::{
 
 use crate::handover::{Condvar, Mutex, MutexGuard};
 
-/// Steps of who stands in: for what he brought, and for what that led to. The rest is the thread's.
+/// Maximum inline steps: one for the producer's items and one for their follow-ups. The consumer handles the rest.
 const STEPS: usize = 2;
 
 #[derive(Debug)]
 struct Inner<T> {
     items: Vec<T>,
-    /// The thread waits, and nobody has had a reason to wake it.
+    /// The consumer is waiting and has not been woken.
     sleeping: bool,
-    /// Somebody stands in for it. It is woken when that is over, if need be.
+    /// A producer is stepping inline. It wakes the consumer afterwards if necessary.
     lent: bool,
     closed: bool,
 }
@@ -35,17 +35,17 @@ pub(super) struct Queue<T> {
     step: OnceLock<Weak<dyn Step<T>>>,
 }
 
-/// What the thread of a queue does with what it took, for who stands in.
+/// A consumer's step, which producers may run inline.
 pub(super) trait Step<T>: Send + Sync {
-    /// Leaves `items` empty. True: the thread has more to do than it knew when it went to sleep.
+    /// Processes and drains `items`. Returns `true` if the consumer must wake earlier than it planned.
     fn step(&self, items: &mut Vec<T>) -> bool;
 }
 
-/// What [`Queue::take`] found.
+/// The result of [`Queue::take`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     Some,
-    /// Nothing came in time, or who stood in wants the thread to look.
+    /// The wait timed out, or an inline step woke the consumer.
     Nothing,
     /// Closed and empty: nothing will come any more.
     Closed,
@@ -57,13 +57,14 @@ impl<T> Queue<T> {
         Self { inner: Mutex::new(inner), arrived: Condvar::new(), step: OnceLock::new() }
     }
 
-    /// From now on its thread may be stood in for. Once that is told [`Taken::Closed`], nobody else holds `step`.
+    /// Enables inline steps. Once the consumer receives [`Taken::Closed`], no other thread holds `step`.
     pub(super) fn allow(&self, step: &Arc<impl Step<T> + 'static>) {
         let step: Weak<_> = Arc::downgrade(step);
         assert!(self.step.set(step).is_ok(), "a queue has one thread");
     }
 
-    /// Runs `hand_over`. If the thread sleeps, what is pushed meanwhile does not wake it, and is then dealt with here.
+    /// Runs `hand_over`. If the consumer is asleep, items pushed meanwhile are processed on this thread instead of
+    /// waking it.
     pub(super) fn attend<R>(&self, hand_over: impl FnOnce() -> R) -> R {
         let Some(step) = self.borrow_turn() else { return hand_over() };
         let outcome = hand_over();
@@ -114,17 +115,17 @@ impl<T> Queue<T> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False if the queue is closed: the item is dropped, because its thread is gone.
+    /// Pushes an item. Drops it and returns `false` if the queue is closed.
     pub(super) fn push(&self, item: T) -> bool {
         self.offer(item, usize::MAX)
     }
 
-    /// As [`Queue::push`], and refuses when `bound` items wait.
+    /// Like [`Queue::push`], but also rejects the item if `bound` items are queued.
     pub(super) fn offer(&self, item: T, bound: usize) -> bool {
         self.offer_all([item], bound) == 1
     }
 
-    /// As [`Queue::offer`] for several at once, with one wake. Comes back with how many were taken.
+    /// Like [`Queue::offer`] for several items, with one wake-up. Returns how many were accepted.
     pub(super) fn offer_all(&self, items: impl IntoIterator<Item = T>, bound: usize) -> usize {
         let mut inner = self.lock();
         if inner.closed {
@@ -141,7 +142,7 @@ impl<T> Queue<T> {
         taken
     }
 
-    /// Appends everything that waits to `into`; sleeps for it at most `timeout` (None: for ever).
+    /// Moves all queued items to `into`, waiting up to `timeout` (indefinitely if `None`) for the first.
     pub(super) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
         let mut inner = self.lock();
         if inner.items.is_empty() && !inner.closed && timeout != Some(Duration::ZERO) {
@@ -167,7 +168,7 @@ impl<T> Queue<T> {
         Taken::Some
     }
 
-    /// What was pushed is still taken; nothing is accepted any more.
+    /// Rejects further pushes. Queued items can still be taken.
     pub(super) fn close(&self) {
         let mut inner = self.lock();
         (inner.closed, inner.sleeping) = (true, false);

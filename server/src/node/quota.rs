@@ -10,20 +10,20 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Above this part of the quota garbage is not waited for. An eighth of etcd's default is 256 MiB: more than the default
-/// memtables, whose flush shrinks what they count for.
+/// Garbage is reclaimed eagerly once only `1 / TIGHT` of the quota is left. With etcd's default that is 256 MiB, more
+/// than the default memtables, whose counted size shrinks on flush.
 const TIGHT: u64 = 8;
 
 /// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
 const UNMEASURED: u64 = u64::MAX;
 
-/// See the top of this file.
+/// Tracks the store's size against its quota.
 #[derive(Debug)]
 pub(super) struct Quota {
-    /// Bytes; none: whatever the disk takes.
+    /// The quota in bytes, or `None` for no limit.
     limit: Option<u64>,
     measured: AtomicU64,
-    /// Cost of what was let in since it was measured.
+    /// Cost of the requests admitted since the last measurement.
     since: AtomicU64,
 }
 
@@ -32,7 +32,7 @@ impl Quota {
         Self { limit, measured: AtomicU64::new(UNMEASURED), since: AtomicU64::new(0) }
     }
 
-    /// What the store holds, as of now.
+    /// Records the store's current size.
     pub(super) fn set_measured(&self, bytes: u64) {
         self.measured.store(bytes, Relaxed);
         self.since.store(0, Relaxed);
@@ -60,7 +60,8 @@ impl Quota {
         self.limit.is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
     }
 
-    /// A step of growth that is worth another look for garbage: a part of what is left when it gets tight.
+    /// Returns the growth that justifies another full compaction: a fraction of the headroom left when the quota
+    /// becomes tight.
     pub(super) fn step(&self) -> u64 {
         self.limit.map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)
     }

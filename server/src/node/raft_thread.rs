@@ -1,11 +1,10 @@
-//! The raft thread: takes everything that waits, drives raft once, carries out what it wants, looks again.
+//! The Raft thread: takes all queued events, drives Raft once, executes the effects, and repeats.
 //!
-//! It blocks on nothing but its one queue, with the next tick as the deadline. Disk, apply and peers have threads of
-//! their own, so a heartbeat waits for none of them. The queue holds at most one batch of proposals and one of reads for
-//! each turn of a runtime (their number is bounded by the mailboxes' slots), one report for each sync, and as many
-//! messages as [`MAX_MESSAGES`].
+//! It blocks only on its queue, until the next tick. Disk, apply and peers have their own threads, so they never delay
+//! a heartbeat. The queue holds batches of proposals and reads (bounded by the mailbox slots), one report per sync, and
+//! up to [`MAX_MESSAGES`] messages.
 //!
-//! While it sleeps, who brings proposals, messages or the report of a sync does the step in its place (`queue`).
+//! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
 
 use std::{
     sync::{Arc, Mutex},
@@ -41,28 +40,27 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// Messages from peers that wait for raft; more are dropped, and raft sends again. At 1 MiB a message the peers' own
-/// windows stop far below this.
+/// Maximum queued peer messages. Further ones are dropped, and Raft resends them. With 1 MiB messages, the peers'
+/// windows limit the queue well before this.
 pub(super) const MAX_MESSAGES: usize = 4_096;
 
-/// After a pause (a stopped process, a starved machine) not all missed ticks are made up for: messages that waited
-/// must be seen before an election timeout that nobody lived through runs out. Some of them are in sockets still when
-/// the clock goes on, so it goes on by no more than a quarter of an election timeout, and by so much at most.
+/// Maximum ticks replayed after a pause, such as a suspended or starved process. They are also capped at a quarter of
+/// an election timeout, so that messages still in sockets are seen before the pause triggers an election.
 const MAX_TICKS: u64 = 5;
 
-/// A leader that sends heartbeats this many intervals apart is too busy to keep its followers (etcd counts and says so).
+/// Heartbeats more than this many intervals apart indicate an overloaded leader, and are counted and logged as in etcd.
 const LATE_HEARTBEATS: u64 = 2;
 
-/// Messages that no correct member sends are logged at most so often.
+/// Minimum interval between logs about invalid messages.
 const REFUSED_LOG_MS: u64 = 1_000;
 
-/// How often the member looks whether it has something to say about itself, and after archives.
+/// Poll interval for housekeeping proposals, integrity checks and snapshots.
 const LOOK_MS: u64 = 100;
 
-/// How often waiters are looked through for those whose time is over; a client waits 7 s, so half a second is little.
+/// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
 const SWEEP_MS: u64 = 500;
 
-/// All that can wake the raft thread.
+/// An event that wakes the Raft thread.
 #[derive(Debug)]
 pub(super) enum Event {
     Propose(Vec<Proposal>),
@@ -71,9 +69,9 @@ pub(super) enum Event {
     Message(Message),
     AskLeases(Vec<LeaseAsk>),
     Told(Vec<Told>),
-    /// Leases were revoked, and more have run out.
+    /// Leases were revoked, and more have expired.
     MoreRanOut,
-    /// Whether it is begun is answered.
+    /// Requests a leadership transfer. The channel reports whether it started.
     TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),
     Abdicate,
     Unreachable(MemberId),
@@ -109,7 +107,7 @@ pub(super) struct RaftThread<Io: LogIo> {
     pub(super) log: Arc<Queue<Persist>>,
     pub(super) apply: Arc<Queue<ApplyItem>>,
     pub(super) transport: Transport,
-    /// Carries archives to followers.
+    /// Snapshots to transfer to followers.
     pub(super) carrier: Arc<Queue<Outgoing>>,
     pub(super) chores: Chores,
     pub(super) comparing: Comparing,
@@ -125,7 +123,7 @@ pub(super) struct RaftThread<Io: LogIo> {
 #[derive(Debug)]
 pub(super) struct Clock {
     next_tick: Instant,
-    /// When the thread looks again by itself.
+    /// When the thread wakes next without an event.
     wakes: Instant,
     next_look_ms: u64,
     next_sweep_ms: u64,
@@ -201,8 +199,8 @@ impl<Io: LogIo> RaftThread<Io> {
         clock.wakes.saturating_duration_since(self.shared.host.now())
     }
 
-    /// Drives raft once. `periodic`: with what is due by the clock, which is left to this thread, for it may read the store.
-    /// Tells when it wants to be called again, though nothing comes.
+    /// Drives Raft once, and returns when to step again without events. `periodic` includes timer work, which may read
+    /// the store and so runs only on the Raft thread itself.
     fn step(&mut self, events: &mut Vec<Event>, periodic: bool) -> Option<Instant> {
         let now_ms = self.shared.now_ms();
         let mut inputs = Vec::with_capacity(events.len() + 3);
@@ -231,7 +229,7 @@ impl<Io: LogIo> RaftThread<Io> {
         again_ms.map(|ms| self.shared.instant(ms))
     }
 
-    /// What raft is to know of it.
+    /// Converts an event to driver input, if it has any.
     fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
         Some(match event {
             Event::Propose(proposals) => Input::Propose(proposals),
@@ -259,7 +257,7 @@ impl<Io: LogIo> RaftThread<Io> {
         let survey = self.driver.progress(now_ms).ok_or(Error::NotLeader);
         let may = survey.and_then(|survey| survey.may_lead(to));
         let begun = may.is_ok().then_some(Input::TransferLeader(to));
-        // Who asked may have gone; an operator's order stands.
+        // The transfer proceeds even if the requester is gone.
         let _ = answer.send(may);
         begun
     }
@@ -285,7 +283,8 @@ impl<Io: LogIo> RaftThread<Io> {
         }
     }
 
-    /// With each tick, and whenever some were revoked: many leases that ran out come in small pieces, one behind the other.
+    /// Proposes the due lease commands. Runs on each tick and after revocations, so a mass expiry proceeds in small
+    /// consecutive batches.
     fn mind_leases(&mut self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
         let term = self.driver.standing().term;
         if !self.driver.has_applied_what_was_left() {
@@ -304,7 +303,7 @@ impl<Io: LogIo> RaftThread<Io> {
         inputs.push(Input::ProposeAsLeader(due.into_iter().map(encode).collect()));
     }
 
-    /// What the member proposes itself: its chores.
+    /// Adds the due housekeeping proposals.
     fn own_proposals(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let term = self.driver.standing().term;
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
@@ -324,7 +323,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
     }
 
-    /// In the order that `drive` demands.
+    /// Executes the effects in the order that `drive` requires.
     fn carry_out(&mut self, now_ms: u64, effects: Effects) {
         self.follow_leadership(now_ms, &effects);
         if !effects.asked.is_empty() {
@@ -387,7 +386,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         if standing.leading != self.clock.was_leading {
             self.clock.was_leading = standing.leading;
-            // In front of the committed entries of the new term: they come with a later step.
+            // Queued before the new term's committed entries, which arrive in a later step.
             let item = if standing.leading { ApplyItem::Promoted(standing.term) } else { ApplyItem::Demoted };
             self.apply.push(item);
         }

@@ -1,9 +1,10 @@
-//! ReadIndex rounds (Raft thesis 6.4): reads that wait share one proof that the leader still leads.
+//! Batches reads into ReadIndex rounds (Raft thesis 6.4), which share one confirmation of leadership.
 //!
-//! At most one round is under way. A read that arrives meanwhile waits for the next one: the proof of a round that
-//! began before the read says nothing about what was acknowledged in between. Raft drops a request silently when no
-//! leader is known or the leader has not committed in its term, so a round that got no answer is begun again, under a
-//! fresh context: an answer to the old one may be older than a read that joined since.
+//! At most one round is in flight. A read that arrives meanwhile waits for the next, since an earlier round could miss
+//! writes acknowledged before the read.
+//!
+//! Raft silently drops a request if no leader is known or the leader has not committed in its term, so an unanswered
+//! round is retried. It gets a new context, because a response to the old one may predate reads that have joined since.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ use crate::{
 /// etcd's interval (`readIndexRetryTime`): long enough not to add to an overload, short against the 7 s a client waits.
 const RETRY_MS: u64 = 500;
 
-/// Reads that came at one time.
+/// Reads that arrived at the same time.
 #[derive(Debug)]
 struct Group {
     since_ms: u64,
@@ -32,8 +33,8 @@ struct Round {
     began_ms: u64,
 }
 
-/// The reads of this member that wait for a read index. Bounded by the slots of the mailboxes: who waited for as long as
-/// a client does has been told, its slot is free, and it is forgotten here too.
+/// This member's reads that are waiting for a read index. Bounded by the mailbox slots, since a read that times out
+/// there is dropped here too.
 #[derive(Debug)]
 pub(super) struct Reads {
     member: MemberId,
@@ -67,8 +68,8 @@ impl Reads {
         self.len
     }
 
-    /// The context to ask raft with, if a round should begin now. `again`: something changed that may have dropped the
-    /// round under way (another leader, or its first commit), so it is not worth waiting for.
+    /// Returns the context for a new round, if one should start now. `again` restarts the current round because it may
+    /// have been dropped (a new leader, or its first commit).
     pub(super) fn begin(&mut self, now_ms: u64, again: bool, lapsed: &mut Vec<Ticket>) -> Option<Vec<u8>> {
         if let Some(round) = &mut self.round {
             if !again && now_ms < round.began_ms + RETRY_MS {
@@ -95,7 +96,8 @@ impl Reads {
         Some(self.context(sequence))
     }
 
-    /// The reads that a state with this context lets go, once `index` is applied. None: an answer to an older round.
+    /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
+    /// for an older round.
     pub(super) fn confirmed(&mut self, context: &Bytes, index: LogIndex) -> Option<(LogIndex, Vec<Ticket>)> {
         let round = self.round.take_if(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
         let mut groups = round.groups.into_iter().map(|group| group.tickets);
@@ -110,7 +112,7 @@ impl Reads {
     }
 }
 
-/// Unique over the life of the cluster: a leader keeps rounds of all members in one table.
+/// Encodes a context that is unique across members and boots, since a leader keeps all rounds in one table.
 fn encode(member: MemberId, boot: u64, sequence: u64) -> [u8; 24] {
     let mut out = [0; 24];
     out[..8].copy_from_slice(&member.0.to_be_bytes());

@@ -1,19 +1,18 @@
-//! The reclaim thread: makes state durable in the background, and gives space back that is no longer needed.
+//! The reclaim thread, which flushes the state and frees unneeded space in the background.
 //!
-//! - When the raft log above the flushed applied index passes [`FLUSH_LOG_BYTES`], the engine is flushed. That bounds how
-//!   much a restart applies again, also when nothing but failed transactions fills the log. Whoever wants it shorter sets
-//!   a number of entries too.
-//! - Soon after a compaction the engine is flushed too: history may go only below the *durable* compacted revision,
-//!   because a crash takes the store back to its last flush while dropped files stay dropped. Then history is dropped,
-//!   and what is left of it rewritten at a pace that can be chosen ([`super::history`]).
-//! - So it is shortly before many leases run out on a leader: their end fills most of the memtables, and a flush in the midst of it
-//!   would leave no core for clients.
-//! - The log is cut below what is flushed, but for entries that followers may still ask for.
-//! - When an operator asks for it (`Defragment`), or little of the quota is left and there may be garbage, everything is
-//!   compacted, piece by piece, with a look at all the other work between two pieces.
+//! - It flushes when the log above the flushed applied index exceeds [`FLUSH_LOG_BYTES`] or a configured entry count.
+//!   This bounds replay at restart, even if the log holds only failed transactions.
+//! - It flushes soon after a compaction, then drops history and rewrites the remainder at a configurable rate
+//!   ([`super::history`]). Only history below the *durable* compacted revision may be dropped, because a crash reverts
+//!   the store to its last flush but does not restore deleted files.
+//! - On a leader, it flushes shortly before a mass lease expiry. That fills most of the memtables, and a flush during
+//!   it would leave no core for clients.
+//! - It truncates the log below the flushed index, except for entries that followers may need.
+//! - It compacts the whole store on `Defragment`, or when the quota is tight and there may be garbage. This runs in
+//!   chunks, interleaved with the other work.
 //!
-//! Readers of the past and lagging watchers are not waited for: they check the compacted revision before and after they
-//! read, and compaction moved it, not this thread.
+//! It does not wait for historical reads or lagging watchers, which check the compacted revision before and after
+//! reading.
 
 use std::{
     sync::Arc,
@@ -33,14 +32,15 @@ use crate::{
     types::{LogIndex, Revision},
 };
 
-/// design.md, storage: what a restart has to apply again at most, but for what arrives during the flush.
+/// Maximum log bytes that a restart replays, apart from writes that arrive during the flush.
 const FLUSH_LOG_BYTES: u64 = 64 << 20;
 /// Entries below the flushed index that are kept for followers which are a little behind: etcd's
 /// `SnapshotCatchUpEntries`.
 const KEEP_ENTRIES: u64 = 5_000;
-/// How often the log's length is looked at.
+/// Poll interval for the log's length.
 const LOOK: Duration = Duration::from_secs(1);
-/// Compactions that come close together share a flush. etcd's space comes back within a minute, and so must ours.
+/// Delay before flushing after a compaction, so that nearby compactions share a flush. As in etcd, space must be freed
+/// within a minute.
 const AFTER_COMPACTION: Duration = Duration::from_secs(2);
 
 pub(super) struct Reclaim<Io: LogIo> {
@@ -55,25 +55,25 @@ pub(super) struct Reclaim<Io: LogIo> {
     pending_since: Option<Instant>,
     /// History below this is dropped.
     dropped: Revision,
-    /// The disk had too little room when it was last looked.
+    /// Whether disk space was low at the last poll.
     was_scarce: bool,
-    /// Many leases were about to run out then.
+    /// Whether many leases were about to expire at the last poll.
     many_were_to_end: bool,
     squeeze: Squeeze,
 }
 
-/// The compaction of everything.
+/// The state of full-store compaction.
 #[derive(Debug, Default)]
 struct Squeeze {
-    /// The number of the last request that is known.
+    /// Number of the latest request.
     asked: u64,
-    /// What is left of the one under way; it answers requests up to that number.
+    /// The running compaction's remaining chunks, and the last request that it satisfies.
     under_way: Option<(Vec<Piece>, u64)>,
     /// Done for the requests up to this number.
     done: u64,
-    /// What the store held after the last one.
+    /// The store's size after the last full compaction.
     left: u64,
-    /// History was compacted since the last one began.
+    /// Whether history was compacted since the last full compaction began.
     compacted: bool,
 }
 
@@ -102,7 +102,7 @@ impl<Io: LogIo> Reclaim<Io> {
         }
     }
 
-    /// Runs until it is told to stop.
+    /// Runs until stopped.
     pub(super) fn run(mut self) {
         self.resume();
         loop {
@@ -132,7 +132,8 @@ impl<Io: LogIo> Reclaim<Io> {
         let (flushed, _) = State::persisted(&self.engine);
         let compaction_due = self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
         let scarce = self.shared.space.is_scarce();
-        // Once: it lets the log be cut, and what is flushed then is what a later flush need not find room for.
+        // Flush once when space becomes low. That allows log truncation, and reduces the space that a later flush
+        // needs.
         let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
         let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
         let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
@@ -152,7 +153,7 @@ impl<Io: LogIo> Reclaim<Io> {
         self.shared.quota.set_measured(self.engine.logical_bytes());
     }
 
-    /// Begins, or does the next piece.
+    /// Starts a full compaction if one is due, or runs its next chunk.
     fn squeeze(&mut self) {
         if let Some((pieces, asked)) = &mut self.squeeze.under_way {
             if let Some(piece) = pieces.pop() {
@@ -168,13 +169,13 @@ impl<Io: LogIo> Reclaim<Io> {
         }
         let quota = &self.shared.quota;
         let grown = || self.engine.logical_bytes() >= self.squeeze.left.saturating_add(quota.step());
-        // Compacting takes room before it gives any: on a scarce disk it is done only if an operator asks for it.
+        // Compaction uses space before it frees any, so with low disk space it runs only on request.
         let by_itself = quota.is_tight() && !self.was_scarce && (self.squeeze.compacted || grown());
         let due = self.squeeze.asked > self.squeeze.done || by_itself;
         if due {
             self.squeeze.compacted = false;
             let pieces = self.engine.pieces();
-            // What compaction let go goes with its files, so that the pieces need not read it.
+            // Delete obsolete history files first, so that the chunks need not read them.
             self.after_flush();
             self.history.forget();
             self.squeeze.under_way = Some((pieces, self.squeeze.asked));
@@ -193,14 +194,14 @@ impl<Io: LogIo> Reclaim<Io> {
     }
 }
 
-/// Lets go what a crash now would not need: history up to the flushed compacted revision, where `dropped` is behind it.
-/// Returns the index below which the log may be cut, `keep_entries` short of what is flushed.
+/// Drops history up to the flushed compacted revision, unless `dropped` has reached it. Returns the index below which
+/// the log may be truncated: `keep_entries` below the flushed index.
 pub fn give_back(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
     let flushed = drop_history(engine, &|compacted| compacted, dropped, |floor| engine.rewrite_history(floor));
     LogIndex(flushed.0.saturating_sub(keep_entries))
 }
 
-/// Returns what is flushed. `floor` says how much may go of what is compacted.
+/// Drops durably compacted history, up to the limit that `floor` returns. Returns the flushed index.
 fn drop_history(
     engine: &Engine,
     floor: &dyn Fn(Revision) -> Revision,
@@ -218,49 +219,50 @@ fn drop_history(
     if mutants::is(Mutant::LogGoesEarly) { now().0 } else { flushed }
 }
 
-/// What others need of the log.
+/// The log entries that peers still need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Needed {
-    /// The oldest entry that a follower needs which is alive.
+    /// The oldest entry that a live follower needs.
     pub follower: Option<LogIndex>,
-    /// The lowest of the archives that are open, and of what followers have that got one and are not level yet: they go
-    /// on behind it.
+    /// The lowest index among open snapshots and followers still catching up after one. The entries after it are
+    /// needed.
     pub archive: Option<LogIndex>,
 }
 
-/// How much of the log is kept below what is flushed, and when it is flushed.
+/// Log retention below the flushed index, and the flush threshold.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepLog {
-    /// Always: for followers that come back soon.
+    /// Entries kept by default, for followers that return soon.
     pub entries: u64,
-    /// At most, for followers that trail.
+    /// Maximum entries kept for lagging followers.
     pub follower_entries: u64,
-    /// At most, whoever needs it: who is further behind gets an archive.
+    /// Maximum bytes kept for any reason. A follower that lags further receives a snapshot.
     pub bytes: u64,
-    /// A flush comes after so many entries, if it did not come before for other reasons.
+    /// Number of unflushed entries that triggers a flush.
     pub flush_entries: u64,
 }
 
 impl KeepLog {
-    /// Entries: etcd's `SnapshotCatchUpEntries`. For followers as many as a follower should catch up with in ten seconds
-    /// (100,000 of a kilobyte are sent within that). Bytes: four segments, which is what a member at rest may have in
-    /// its log beside what a restart replays.
+    /// The defaults. `entries` is etcd's `SnapshotCatchUpEntries`. A follower can receive `follower_entries` of 1 KiB
+    /// in ten seconds. `bytes` is four segments, the log allowed on an idle member beyond the part that a restart
+    /// replays.
     pub const DEFAULT: Self =
         Self { entries: KEEP_ENTRIES, follower_entries: 100_000, bytes: 256 << 20, flush_entries: u64::MAX };
 
-    /// No more than a segment for others: who is further behind gets an archive, which is better than no member.
+    /// Limits retention to one segment. Sending a snapshot is better than losing this member to a full disk.
     #[must_use]
     fn on_a_full_disk(self) -> Self {
         Self { bytes: self.bytes.min(LogOptions::SEGMENT_BYTES), ..self }
     }
 
-    /// Whether half of the bytes that are kept lie behind an archive already: it must arrive before it is all of them.
+    /// Returns whether the log after a snapshot has used half the byte limit. The snapshot must arrive before it uses
+    /// all.
     fn is_pressing(&self, flushed: LogIndex, archive: Option<LogIndex>, bytes_from: impl Fn(LogIndex) -> u64) -> bool {
         let behind = |archive: LogIndex| bytes_from(archive.next()).saturating_sub(bytes_from(flushed.next()));
         archive.is_some_and(|archive| behind(archive) > self.bytes / 2)
     }
 
-    /// The index below which the log may be cut. `bytes_from` falls as the index rises.
+    /// Returns the index below which the log may be truncated. `bytes_from` must decrease as the index rises.
     #[must_use]
     pub fn from(&self, flushed: LogIndex, needed: Needed, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
         let back = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));

@@ -1,54 +1,54 @@
-//! A member that lost synced data, on its way back: what it asks, whom it believes, and when its raft may start.
+//! The recovery protocol of a member that lost synced data.
 //!
-//! Such a member does not know any more what it promised. Its HardState is whole, so it knows its votes; what it has
-//! forgotten is which entries it acknowledged. Until it has all of them again it has no raft at all: it neither votes nor
-//! stands for election nor acknowledges, and it serves nobody. It asks the other members who leads. The leader proves
-//! that it leads by a round that began after the question came, and says where its log ended then: the *target*. The
-//! member takes the state of a leader as of an entry at or behind the target, begins an empty log behind it with the
-//! HardState that it had, and starts raft as after any archive. If its own state is whole and as far as the target, it
-//! keeps that.
+//! Its HardState is intact, so it knows its votes, but not which entries it acknowledged. Until it has them all again
+//! it does not run Raft: it does not vote, campaign, acknowledge or serve clients.
 //!
-//! # Why this is safe
-//! Let the leader L of term T have answered with the target N, and let the member's HardState be of a term up to T: it
-//! believes no answer of an earlier one. What could be lost is an entry `e` of term `t`, at index `i`, that the member
-//! acknowledged before the rot, and that is committed, now or later, by a majority in which its acknowledgement counts.
-//! Raft stays as it is if `e` is in the state that the member takes. It acknowledged nothing in terms above T, since it
-//! would know of them.
-//! - `t = T`. L made `e`, before it was acknowledged and therefore before the question: `e` is in L's log at `i <= N`, and
-//!   a leader never replaces its own entries. The state is of a committed entry at or behind N, and the log in front of
-//!   it is L's.
-//! - `t < T`, and `e` is committed in `t` at some time. Some member of the majority that acknowledged `e` voted for L, and
-//!   acknowledged before it voted, because it was in term T from then on. So `e` was in L's log when L was elected (Raft
-//!   paper, 5.4.3; where it is this very member that did both, it voted with the log that it then had). Again `i <= N`.
-//! - `t < T`, and `e` is never committed in `t`: only a later leader's entry behind it commits it. Then it is in the log of
-//!   that leader and of all later ones without this member's acknowledgement of *then*. Forgetting it harms nobody, as it
-//!   harms nobody that a leader replaces it.
+//! It sends a request to its peers. The leader confirms its leadership with a round started after the request, and
+//! responds with its last index at the time of the request: the *target*. The member installs a leader's snapshot at or
+//! above the target, or keeps its own state if that is intact and recent enough. It then starts an empty log after that
+//! state, with its old HardState, and starts Raft as after any snapshot.
 //!
-//! Why L must prove itself after the question: a leader of T that was deposed without knowing it might answer with an old
-//! end of its log, and the member might have acknowledged entries of a later term, in which its own HardState would be.
-//! The comparison of terms alone excludes that. The round shows beyond it that nobody was elected past T while this
-//! member's acknowledgements could still be sent, so that N is not only safe but the newest there is; and it keeps a
-//! member from waiting for a leader that nobody follows.
+//! # Safety argument
 //!
-//! Why the log may be L's although L goes on counting what the member acknowledged: it resets what it knows of the member
-//! when its hello offers nothing, so that it commits nothing more on a copy that is gone. An acknowledgement that
-//! arrives late raises it again, and is covered by the argument above.
+//! Let leader L of term T respond with target N. The member's term is at most T, since it ignores responses from
+//! earlier terms, so it acknowledged nothing after T. Consider an entry `e` of term `t` at index `i` that it
+//! acknowledged before the loss, and that is or will be committed by a majority counting that acknowledgement. Raft
+//! remains safe if the new state includes `e`.
 //!
-//! Several members that recover at once do not count for any quorum. If they are so many that no majority is left,
-//! nobody leads, nobody heals, and nothing is lost: their status says so.
+//! - `t = T`: L created `e` before it was acknowledged, hence before the request. So `i <= N`, and a leader never
+//!   replaces its own entries. The state is at a committed index at or above N, and the log before it is L's.
+//! - `t < T`, and `e` commits in `t`: some member of the acknowledging majority voted for L. It acknowledged first,
+//!   since voting moved it to term T. So `e` was in L's log at its election (Raft paper, 5.4.3), and again `i <= N`. If
+//!   that voter is this member, it voted with the log it had then.
+//! - `t < T`, and `e` never commits in `t`: only a later leader's entry can commit it. It is then in the logs of that
+//!   and all later leaders, regardless of the old acknowledgement. Losing it is as harmless as a leader overwriting it.
 //!
-//! A crash forgets question and target, and the next life asks anew. Nothing of what an earlier life was told counts,
-//! because that life may have healed, acknowledged more and lost that: each draws a question at random.
+//! A deposed leader could respond with a stale target after the member acknowledged entries of a later term. The term
+//! comparison alone excludes that. The round also shows that no leader was elected after T while this member could
+//! still acknowledge, so N is current as well as safe. It also keeps the member from waiting for a leader without
+//! followers.
 //!
-//! Whom to ask: those whom this member's own table names, which is as old as the rest of its state, and whoever speaks as a
-//! leader of a term that it can believe. All who led when the table was written may have left since. The argument does not
-//! say who the leader is, only what it has to prove.
+//! L resets the member's progress when its handshake reports no log, so L commits nothing more based on the lost copy.
+//! A delayed acknowledgement can raise the progress again, but the argument above covers that.
 //!
-//! # How to drive it
-//! [`Recovering::due`] as time goes by, [`Recovering::hear`] for each message, and what both return is sent;
-//! [`Recovering::wants`] before anything is received, and [`Recovering::begin`] with what is staged, which says behind
-//! which entry the log begins. What then follows is [`super::log::renew`], opening the log as always, and the
-//! installation that [`super::install_due`] finds due. The other side is in the driver (`rescue`).
+//! Recovering members count towards no quorum. If no majority remains, there is no leader and no recovery, but nothing
+//! is lost, and their status reports this.
+//!
+//! Each boot uses a new random request ID and ignores older responses, because an earlier boot may have recovered,
+//! acknowledged more, and lost that too.
+//!
+//! Requests go to the members in the local table, which may be entirely outdated, and to any peer that acts as leader
+//! of an acceptable term. The argument does not depend on which member leads.
+//!
+//! # Usage
+//!
+//! 1. Call [`Recovering::due`] periodically and [`Recovering::hear`] for each message, and send the messages they
+//!    return.
+//! 2. Call [`Recovering::wants`] before accepting a snapshot.
+//! 3. Call [`Recovering::begin`] with the staged snapshot to learn where the new log starts.
+//! 4. Call [`super::log::renew`], open the log, and install the snapshot if [`super::install_due`] requires it.
+//!
+//! The leader's side is in the driver (`rescue`).
 
 use std::collections::BTreeMap;
 
@@ -64,29 +64,30 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// How often the others are asked: as often as a ReadIndex round is tried, since an answer needs one.
+/// Interval between requests. Equals the ReadIndex retry interval, since a response needs a round.
 const ASK_MS: u64 = 500;
-/// An answer is news for so long: a few questions.
+/// How long a response counts as current: a few request intervals.
 const FRESH_MS: u64 = 3_000;
 
-/// Members that are asked, at most: more than raft can serve.
+/// Maximum peers contacted, more than Raft can serve.
 const MAX_ASKED: usize = 64;
 
-/// What the member still has.
+/// The member's surviving state.
 #[derive(Clone, Debug)]
 pub struct Remains {
     pub member: MemberId,
     pub others: Vec<MemberId>,
     pub hard_state: HardState,
-    /// The last entry in the state; None if it is not whole.
+    /// The last applied entry, or `None` if the state is incomplete.
     pub applied: Option<(LogIndex, Term)>,
 }
 
 impl Remains {
-    /// What is left when the log, or the state too (`stateless`), cannot be used. `hard_state` is whole.
+    /// Collects the surviving state when the log, and with `stateless` the store too, is unusable. `hard_state` must be
+    /// intact.
     ///
     /// # Errors
-    /// If the HardState is older than the state: then it is not the one that holds this member's votes.
+    /// Fails if the HardState is older than the state, and so lacks this member's latest votes.
     pub fn of(
         member: MemberId,
         others: Vec<MemberId>,
@@ -104,7 +105,7 @@ impl Remains {
     }
 }
 
-/// What a leader that proved itself said.
+/// The target given by a confirmed leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Target {
     leader: MemberId,
@@ -112,29 +113,29 @@ struct Target {
     index: LogIndex,
 }
 
-/// Behind which entry the log begins anew, and in which term at least.
+/// The entry after which the new log starts, and its minimum term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Begin {
     pub base: (LogIndex, Term),
     pub term: Term,
-    /// The state is that of the staged archive; if not, this member's own is as far.
+    /// Whether to use the staged snapshot. Otherwise this member's own state is recent enough.
     pub staged: bool,
 }
 
-/// Where a recovering member stands.
+/// The progress of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Nobody answers.
+    /// No peer responds.
     Alone,
-    /// Others answer, and none of them leads. Those named recover themselves.
+    /// Peers respond, but none is the leader. Those listed are also recovering.
     NoLeader { recovering: Vec<MemberId>, answered: usize, of: usize },
-    /// A leader was asked that has yet to prove that it leads.
+    /// The leader has yet to confirm its leadership.
     Confirming(MemberId),
-    /// A leader named the target; its state is awaited.
+    /// The leader gave the target, and its snapshot is awaited.
     Awaiting { leader: MemberId, index: LogIndex },
 }
 
-/// See the top of this file.
+/// The state machine of a recovering member.
 #[derive(Debug)]
 pub struct Recovering {
     remains: Remains,
@@ -145,13 +146,13 @@ pub struct Recovering {
 }
 
 impl Recovering {
-    /// `question`: drawn at random.
+    /// Starts a recovery. `question` is a random request ID.
     #[must_use]
     pub fn new(remains: Remains, question: u64) -> Self {
         Self { remains, question, target: None, next_ask_ms: 0, heard: BTreeMap::new() }
     }
 
-    /// Questions, when it is time for them.
+    /// Returns the requests that are due.
     pub fn due(&mut self, now_ms: u64) -> Vec<Message> {
         if now_ms < self.next_ask_ms {
             return Vec::new();
@@ -166,8 +167,7 @@ impl Recovering {
         self.remains.others.iter().map(ask).collect()
     }
 
-    /// A message of another member; the answer to it, if there is one. Everything else that a member may say is for a raft
-    /// that does not run.
+    /// Handles a peer's message and returns any response. Raft messages serve only to discover the leader.
     #[must_use]
     pub fn hear(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
         let Some(recover) = message.recover() else {
@@ -185,7 +185,7 @@ impl Recovering {
                 self.heard.insert(message.from, (recover.state, now_ms));
                 let (leader, term, index) = (message.from, message.term, message.index);
                 let newest = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
-                // See the argument: an earlier leader does not know what was acknowledged since.
+                // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
                 if recover.state == RecoverState::Target && term >= self.remains.hard_state.term && newest {
                     self.target = Some(Target { leader, term, index });
                 }
@@ -195,7 +195,7 @@ impl Recovering {
         }
     }
 
-    /// Somebody who speaks as a leader does, whom this member's table does not name: it came later.
+    /// Adds a sender that acts as leader but joined after this member's table was written.
     fn meet(&mut self, message: &Message) {
         let Remains { member, others, hard_state, .. } = &mut self.remains;
         let leads = matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot);
@@ -206,13 +206,14 @@ impl Recovering {
         }
     }
 
-    /// Whether this archive would end the recovery.
+    /// Returns whether this snapshot would complete the recovery.
     #[must_use]
     pub fn wants(&self, archive: &ArchiveMeta) -> bool {
         self.target.is_some_and(|target| archive.index >= target.index)
     }
 
-    /// Where the log begins, once everything that was promised is here. `staged`: the archive that is whole and durable.
+    /// Returns where the new log starts, once the member has reached the target. `staged` is the complete, durable
+    /// snapshot, if any.
     #[must_use]
     pub fn begin(&self, staged: Option<&ArchiveMeta>) -> Option<Begin> {
         if let Some(own) = self.remains.applied
@@ -230,7 +231,7 @@ impl Recovering {
         Some(begin((staged.index, staged.term), true))
     }
 
-    /// For whoever wants to know how it goes.
+    /// Returns the current progress, for status reports.
     #[must_use]
     pub fn progress(&self, now_ms: u64) -> Progress {
         if let Some(Target { leader, index, .. }) = self.target {
@@ -248,7 +249,7 @@ impl Recovering {
         }
     }
 
-    /// No message is of term 0.
+    /// Returns the term for outgoing messages, which must not be 0.
     fn term(&self) -> Term {
         self.remains.hard_state.term.max(Term(1))
     }
@@ -337,7 +338,7 @@ mod tests {
         // Another leader, elected meanwhile, has more.
         let _ = recovering.hear(0, &answer(2, 77, RecoverState::Target, 8, 101));
         assert_eq!(recovering.begin(None), None);
-        // A late word of the earlier one takes nothing back.
+        // A delayed response from the earlier leader does not lower the target.
         let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
         assert_eq!(recovering.begin(None), None);
         let begin = Begin { base: (LogIndex(120), Term(9)), term: Term(9), staged: true };

@@ -1,11 +1,11 @@
-//! What the disk holds after a start, made to fit together, or refused.
+//! Reconciles the Raft log and the state at start-up.
 //!
-//! Two things come back from a crash, each at a point of its own: the raft log, at some entry at or above what it
-//! promised, and the state, at its last flush. The HardState's commit index was written now and then. So at a start
-//! commit may lie below the applied index (the state was flushed after the last commit index was written) or above the
-//! end of the log (never by our own writing, but the clamp costs nothing and raft-rs panics on it), and both are put
-//! right here. What cannot be put right means that one of the two was lost or exchanged, and the member refuses to start
-//! with every file kept: it would break promises that it cannot know of any more.
+//! After a crash the log holds at least all acknowledged entries, and the state is at its last flush. The commit index
+//! is written only occasionally, so it may be below the applied index. It should never exceed the log's end, but
+//! raft-rs would panic if it did. It is clamped in both directions.
+//!
+//! Any other mismatch means that the log or the state was lost or replaced. The member then refuses to start and keeps
+//! every file, since it could contradict its earlier votes and acknowledgements.
 
 use super::{core::RaftStart, log::Recovered};
 use crate::{
@@ -13,11 +13,11 @@ use crate::{
     types::{LogIndex, Term},
 };
 
-/// What the state machine holds on disk.
+/// The state machine's position on disk.
 #[derive(Clone, Debug)]
 pub struct StateFacts {
     pub applied: (LogIndex, Term),
-    /// An entry of which a crash left pieces in the store. It was being applied, so it is committed.
+    /// An entry that a crash left partly applied, and that is therefore committed.
     pub unfinished: Option<LogIndex>,
     /// Empty before the first start was finished.
     pub conf_state: Vec<u8>,
@@ -57,33 +57,33 @@ pub enum Mismatch {
     StateLost,
 }
 
-/// Whether the staged archive has to become the state before anything else: a crash came between raft's taking it (the
-/// log begins behind it from then on) and its being the state. A staged archive that raft did not take changes nothing.
+/// Returns whether the staged snapshot must be installed first, because a crash came after the log restarted for it but
+/// before the install. A snapshot that Raft never accepted has no effect.
 #[must_use]
 pub fn install_due(log: &Recovered, state: &StateFacts, staged: Option<&ArchiveMeta>) -> bool {
     log.base.0 > state.applied.0 && staged.map(|meta| (meta.index, meta.term)) == Some(log.base)
 }
 
-/// Whether a member that was just started for the first time, or died while it was, may begin from nothing.
-/// `initialised`: its first start was finished once.
+/// Returns whether the member should bootstrap an empty state, on its first start or after an interrupted one.
+/// `initialised` is whether a first start ever completed.
 ///
 /// # Errors
-/// If there was something, and it is gone.
+/// Fails if the state existed and has been lost.
 pub fn may_bootstrap(initialised: bool, log: &Recovered, state: &StateFacts) -> Result<bool, Mismatch> {
     if !state.conf_state.is_empty() {
         return Ok(false);
     }
-    // Neither a vote nor an entry: nothing was ever promised.
+    // With no vote and no entry, nothing was ever acknowledged.
     if !initialised && log.last == LogIndex(0) && log.hard_state.term == Term(0) && log.hard_state.vote.is_none() {
         return Ok(true);
     }
     Err(Mismatch::StateLost)
 }
 
-/// Where raft starts from. `term_at`: the log's term of an entry, if it knows it.
+/// Returns Raft's starting state. `term_at` returns an entry's term in the log, if known.
 ///
 /// # Errors
-/// If log and state cannot be of one member at one time.
+/// Fails if the log and state cannot belong to the same member at the same time.
 pub fn fit(
     log: &Recovered,
     term_at: impl Fn(LogIndex) -> Option<Term>,

@@ -1,4 +1,4 @@
-//! Why a member does not start, for people and for machines.
+//! Start-up errors, with their messages and exit codes.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use super::{datadir::DataDirError, install::InstallFailed, log, recovery::Mismatch, staging::StagingFailed};
 use crate::{engine, failure};
 
-/// Why a member does not start. The texts say what to do.
+/// Why a member cannot start. The messages include a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("the initial cluster does not name this member ({0}), or names it twice")]
@@ -48,15 +48,14 @@ pub enum StartError {
     Raft(String),
 }
 
-/// Exit code of a member that must not run with what it was given: its folder is empty, another's, or forgets what it
-/// promised. `EX_CONFIG` of `sysexits.h`.
+/// Exit code for a data directory that is empty, belongs to another member, or has lost acknowledged data (`EX_CONFIG`
+/// in `sysexits.h`).
 pub const EXIT_IDENTITY: i32 = 78;
-/// Exit code of a member that was removed from its cluster. Starting it again leads nowhere, so it must not be the code of
-/// a failure that a restart may mend.
+/// Exit code of a member that was removed from its cluster. Distinct from the codes of failures that a restart may fix.
 pub const EXIT_REMOVED: i32 = 79;
 
 impl StartError {
-    /// What a member that runs ends with for the same trouble with its disk.
+    /// Returns the exit code and cause that a running member uses for the same disk error.
     fn of_disk(&self) -> Option<(i32, &'static str)> {
         let source = match self {
             Self::DataDir(DataDirError::Failed { source, .. }) => source,
@@ -74,11 +73,11 @@ impl StartError {
         if failure::is_full(source.kind()) {
             return Some((log::EXIT_LOG, "disk-full"));
         }
-        // A path that is wrong, or not this user's, is no fault of a disk.
+        // A wrong path or a permission error is not a disk failure.
         (Errno::from_io_error(source) == Some(Errno::IO)).then_some((log::EXIT_LOG, "disk-failed"))
     }
 
-    /// The code to end with, and one word for machines.
+    /// Returns the exit code and a machine-readable cause.
     #[must_use]
     pub fn exit(&self) -> (i32, &'static str) {
         match self {

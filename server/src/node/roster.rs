@@ -1,7 +1,7 @@
-//! Who the members are, for whoever connects to them: told by apply, whenever the table of members changes.
+//! Publishes the membership (roster) for peer connections. Apply updates it whenever the table changes.
 //!
-//! A member that lags behind has an old table. So nobody may conclude from its silence that somebody is a stranger; what
-//! it says of removals is true for ever, because ids never come back.
+//! A lagging member has an outdated table, so an unlisted peer may still be a member. Removals are permanent, because
+//! IDs are never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,12 @@ use tokio::sync::watch;
 
 use crate::{engine::View, members, types::MemberId};
 
-/// What a table of members says.
+/// A summary of the membership table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// Where each member is reached by the others; this one is among them.
+    /// The peer URLs of each member, including this one.
     pub members: BTreeMap<MemberId, Vec<String>>,
-    /// Who of them has no vote.
+    /// The members without a vote.
     pub learners: BTreeSet<MemberId>,
     pub removed: BTreeSet<MemberId>,
 }
@@ -37,7 +37,7 @@ impl Roster {
     }
 }
 
-/// The newest roster, for everybody who wants to follow it.
+/// Broadcasts the latest membership to subscribers.
 #[derive(Debug)]
 pub(super) struct Rosters(watch::Sender<Roster>);
 

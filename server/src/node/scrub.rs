@@ -1,5 +1,5 @@
-//! The scrub thread: reads the whole log and the whole store now and then, so that rot is found while the other members' copies
-//! are sound, and before a client asks for the place. What follows from it is `integrity`'s.
+//! The scrub thread, which periodically reads the whole log and store. It finds corruption before a client does, while
+//! the peers' copies are still intact. `integrity` acts on the result.
 
 use std::{
     convert::Infallible,
@@ -19,12 +19,13 @@ use super::{
 };
 use crate::{engine::Scrub, types::LogIndex};
 
-/// The first one comes no later, or members that are started daily would never have one.
+/// Maximum delay before the first scrub, so that members restarted daily still run one.
 const FIRST: Duration = Duration::from_secs(3_600);
-/// Rests are so many times as long as the work.
+/// Ratio of pause to work time.
 const REST: u32 = 9;
 const LOG_PIECE_BYTES: u64 = 1 << 20;
-/// Files come and go under a scrub. What is met so often in a row, in the same words and with a pause between, is no such race.
+/// Consecutive identical errors, with pauses between, needed to report damage. This rules out races with files being
+/// created or deleted.
 const CONFIRMED: usize = 3;
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -39,7 +40,7 @@ struct Scrubber<Io: LogIo> {
 pub(super) struct Scrubbing(Option<(mpsc::SyncSender<Infallible>, JoinHandle<Option<Infallible>>)>);
 
 impl Scrubbing {
-    /// Comes back when it has let go of the store.
+    /// Stops the thread and waits until it has released the store.
     pub(super) fn stop(self) {
         if let Some((alive, thread)) = self.0 {
             drop(alive);
@@ -63,7 +64,7 @@ pub(super) fn start<Io: LogIo>(
     Ok(Scrubbing(Some((alive, thread))))
 }
 
-/// In all of these None says that the member stops.
+/// These methods return `None` when the member is stopping.
 impl<Io: LogIo> Scrubber<Io> {
     fn run(self, first: Duration, every: Duration) -> Option<Infallible> {
         self.rest(first)?;

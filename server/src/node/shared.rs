@@ -1,4 +1,4 @@
-//! What node's threads and handles know of each other: numbers that anybody may read, and a few doors.
+//! State and channels shared between the node's threads and handles.
 
 use std::{
     sync::{
@@ -46,20 +46,21 @@ use crate::{
     watch::Inbox,
 };
 
-/// Local reads are refused: no index is as high.
+/// An unreachable index, which disables local reads.
 const CLOSED: u64 = u64::MAX;
-/// A time that has not come.
+/// Marks an unset time.
 const NEVER: u64 = u64::MAX;
 
-/// The log is kept for a backup that is silent for no longer: its process starts again, or its store is away.
+/// How long the log is retained for an inactive backup, whose process may be restarting or whose object store may be
+/// down.
 const SHIPPED_MS: u64 = 600_000;
 
-/// Who this member is, for as long as it runs.
+/// This member's identity for the current boot.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub member: MemberId,
-    /// Drawn at each start, so that a request id of an earlier life is never taken for one of this life.
+    /// Chosen at random on each start, so that request IDs from different boots are distinct.
     pub boot: u64,
 }
 
@@ -79,13 +80,13 @@ pub(super) struct Shared {
     pub(super) findings: Findings,
     pub(super) readiness: ReadinessGate,
     pub(super) roster: Arc<Rosters>,
-    /// What clients show instead of their passwords. Locked only while authentication is on.
+    /// Clients' authentication tokens. Locked only while authentication is enabled.
     tokens: Mutex<Tokens>,
-    /// Entries up to here were applied in an earlier life too, and their tokens may have ended since.
+    /// Tokens from entries up to this index are ignored. They date from an earlier boot and may have expired.
     tokens_above: LogIndex,
     /// The oldest entry that a follower needs; 0 for none.
     needed_from: AtomicU64,
-    /// Where a backup asked for the log last, and when.
+    /// Index and time of a backup's last log read.
     shipped: Mutex<Option<(LogIndex, u64)>>,
     pub(super) host: Host,
     started: Instant,
@@ -107,10 +108,10 @@ pub(super) struct Shared {
     applied: AtomicU64,
     local_reads_from: AtomicU64,
     stopping: AtomicBool,
-    /// Beside its value it wakes those who must go. Read for every call, so not by its lock.
+    /// Mirrors `drained`, which wakes the calls that must end. Every call reads this, so it avoids that channel's lock.
     draining: AtomicBool,
     drained: watch::Sender<bool>,
-    /// Of a leader: what it knew of each member a moment ago.
+    /// On the leader, a recent copy of each member's progress.
     progress: Mutex<Option<Survey>>,
     /// Written by the raft thread at each tick: precise enough for deadlines of seconds, and free to read.
     coarse_ms: AtomicU64,
@@ -154,7 +155,7 @@ impl Shared {
             leader: AtomicU64::new(0),
             term: AtomicU64::new(0),
             leading: AtomicBool::new(false),
-            // Until raft has spoken, calls wait for it; a learner would refuse them.
+            // Assume a voter until Raft reports, so that calls wait. A learner would reject them.
             voter: AtomicBool::new(true),
             sole: AtomicBool::new(false),
             elected_ms: AtomicU64::new(NEVER),
@@ -184,7 +185,7 @@ impl Shared {
         entry
     }
 
-    /// From the apply thread, before the token is answered.
+    /// Registers a token. Called by the apply thread before the client receives it.
     pub(super) fn add_token(&self, issued: Issued) {
         if issued.index > self.tokens_above {
             let now_ms = self.now_ms();
@@ -192,7 +193,7 @@ impl Shared {
         }
     }
 
-    /// None: this member does not know it, or not any more.
+    /// Looks up a token. Returns `None` if it is unknown or expired.
     pub(super) fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         let now_ms = self.now_ms();
         lock(&self.tokens).look_up(hash, index, now_ms)
@@ -203,7 +204,7 @@ impl Shared {
         u64::try_from((self.host.now() - self.started).as_millis()).expect("a member runs less than 584 million years")
     }
 
-    /// When [`Shared::now_ms`] comes to this.
+    /// Converts a [`Shared::now_ms`] value to an instant.
     pub(super) fn instant(&self, ms: u64) -> Instant {
         self.started + std::time::Duration::from_millis(ms)
     }
@@ -216,7 +217,7 @@ impl Shared {
         self.coarse_ms.store(now_ms, Relaxed);
     }
 
-    /// From the raft thread, before anything of the same step leaves.
+    /// Publishes the Raft status. The Raft thread calls this before sending the step's messages.
     pub(super) fn publish_standing(&self, standing: Standing, local_reads_from: Option<LogIndex>) {
         self.local_reads_from.store(local_reads_from.map_or(CLOSED, |index| index.0), SeqCst);
         self.leading.store(standing.leading, Release);
@@ -257,7 +258,7 @@ impl Shared {
         self.sole.load(Relaxed)
     }
 
-    /// From the raft thread, when another leader is known, or none.
+    /// Records that the leader changed or was lost. Called by the Raft thread.
     pub(super) fn leader_changed(&self, now_ms: u64, known: bool) {
         if known {
             self.elected_ms.store(now_ms, Relaxed);
@@ -269,7 +270,7 @@ impl Shared {
         self.connected_since_ms.store(since_ms.unwrap_or(NEVER), Relaxed);
     }
 
-    /// What to tell a client whose proposal of then was not answered in time.
+    /// Returns the error for a proposal that began at `began_ms` and timed out.
     pub(super) fn why_late(&self, began_ms: u64, election_ms: u64) -> Error {
         let time = |time: &AtomicU64| Some(time.load(Relaxed)).filter(|ms| *ms != NEVER);
         let times = LeaderTimes {
@@ -284,22 +285,22 @@ impl Shared {
         LogIndex(self.applied.load(SeqCst))
     }
 
-    /// etcd's test before it proposes.
+    /// Returns the number of committed but unapplied entries, which etcd also checks before proposing.
     pub(super) fn apply_trails_by(&self) -> u64 {
         self.committed.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
     }
 
-    /// Whether a read may be answered from the published view without asking anyone. See `handle`.
+    /// Returns whether reads may use the published view without a ReadIndex round. See `handle`.
     pub(super) fn reads_are_local(&self) -> bool {
         self.applied.load(SeqCst) >= self.local_reads_from.load(SeqCst)
     }
 
-    /// From the raft thread: the oldest entry that a follower needs which is alive.
+    /// Sets the oldest entry that a live follower needs. Called by the Raft thread.
     pub(super) fn set_needed_from(&self, index: Option<LogIndex>) {
         self.needed_from.store(index.map_or(0, |index| index.0), Relaxed);
     }
 
-    /// A backup has asked for the log from here on, and counts as a follower for a while.
+    /// Records that a backup read the log at `from`. For a while it retains the log like a follower.
     pub(super) fn shipped(&self, from: LogIndex) {
         *lock(&self.shipped) = Some((from, self.now_ms()));
     }
@@ -311,7 +312,7 @@ impl Shared {
         follower.into_iter().chain(backup).min()
     }
 
-    /// From the raft thread, now and then.
+    /// Called periodically by the Raft thread.
     pub(super) fn set_progress(&self, progress: Option<Survey>) {
         *lock(&self.progress) = progress;
     }
@@ -341,7 +342,7 @@ impl Shared {
         self.stopping.store(true, Relaxed);
     }
 
-    /// Adds the mailbox of one more runtime. None: there are as many as a ticket can tell apart.
+    /// Adds a mailbox for another runtime. Returns `None` if a token cannot address any more.
     pub(super) fn open_mailbox(&self) -> Option<Arc<Mailbox>> {
         let mut all = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
         let runtime = u8::try_from(all.len()).ok().filter(|runtime| usize::from(*runtime) != DESK)?;
@@ -350,8 +351,8 @@ impl Shared {
         Some(mailbox)
     }
 
-    /// Hands outcomes to their runtimes: one hand-over and one wake each. What the lease desk waited for goes there, and
-    /// what it has to tell then to raft's thread. `sorted` is scratch space.
+    /// Delivers results with one wake-up per runtime. Confirmed rounds of lease queries complete those queries, whose
+    /// responses go to the Raft thread. `sorted` is scratch space.
     pub(super) fn deliver(&self, outcomes: impl IntoIterator<Item = (Ticket, Outcome)>, sorted: &mut Sorted) {
         let mut rounds = Vec::new();
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
@@ -361,7 +362,7 @@ impl Shared {
                 rounds.push(ticket);
                 continue;
             }
-            // A ticket of nobody: an entry that the member made itself.
+            // No request is waiting, as for a housekeeping proposal.
             if ticket.0 == 0 || runtime >= mailboxes.len() {
                 continue;
             }
@@ -379,10 +380,10 @@ impl Shared {
         }
     }
 
-    /// What the lease desk has to tell goes to raft's thread.
+    /// Passes lease responses to the Raft thread.
     pub(super) fn tell(&self, told: Vec<Told>) {
         if !told.is_empty() {
-            // Refused only when the raft thread is gone, and whoever asked asks another leader.
+            // This fails only once the Raft thread has exited. The requester then retries with another leader.
             self.events.push(Event::Told(told));
         }
     }
@@ -401,12 +402,12 @@ impl Shared {
         lock(&self.read_waits)
     }
 
-    /// From the raft thread: these reads may be answered once their index is applied.
+    /// Releases confirmed reads now, or once their index is applied. Called by the Raft thread.
     pub(super) fn confirm_reads(&self, reads: ConfirmedReads, sorted: &mut Sorted) {
         Stats::add(&self.stats.reads_confirmed, reads.tickets.len() as u64);
         {
             let mut waits = self.read_waits();
-            // Looked at under the lock that apply takes after it raised the index: one of the two sees the other.
+            // Check under the lock that apply takes after advancing the index, so that no wake-up is missed.
             if self.applied() < reads.index {
                 waits.push(reads);
                 return;
@@ -415,7 +416,7 @@ impl Shared {
         self.deliver(reads.tickets.into_iter().map(|ticket| (ticket, Outcome::Read(Ok(())))), sorted);
     }
 
-    /// From the apply thread, after the view was published: raises the applied index and lets reads go.
+    /// Advances the applied index and releases waiting reads. The apply thread calls this after publishing the view.
     pub(super) fn set_applied(&self, index: LogIndex, ready: &mut Vec<(Ticket, Outcome)>) {
         self.applied.store(index.0, SeqCst);
         let mut waits = self.read_waits();
@@ -433,7 +434,7 @@ impl Shared {
 #[derive(Debug, Default)]
 pub(super) struct Sorted(Vec<Vec<(Ticket, Outcome)>>);
 
-/// What makes the reclaim thread look before its time.
+/// Signals that wake the reclaim thread early.
 #[derive(Debug, Default)]
 pub(super) struct Nudges {
     state: Mutex<Nudge>,
@@ -444,7 +445,7 @@ pub(super) struct Nudges {
 pub(super) struct Nudge {
     /// The newest compaction that was applied.
     pub(super) compacted: Option<Revision>,
-    /// How often a compaction of everything was asked for, and how many of these requests are done.
+    /// Number of full compactions requested. `done` counts the completed requests.
     pub(super) asked: u64,
     pub(super) done: u64,
     pub(super) stop: bool,
@@ -464,7 +465,7 @@ impl Nudges {
         self.changed.notify_one();
     }
 
-    /// Asks for a compaction of everything. The number is for [`Nudges::is_done`].
+    /// Requests a full compaction. Returns a number for [`Nudges::is_done`].
     pub(super) fn squeeze(&self) -> u64 {
         let mut nudge = self.lock();
         nudge.asked += 1;
@@ -476,7 +477,7 @@ impl Nudges {
         self.lock().done >= asked
     }
 
-    /// From the reclaim thread: all that was asked for up to this number is done.
+    /// Marks the requests up to `asked` as complete. Called by the reclaim thread.
     pub(super) fn squeezed(&self, asked: u64) {
         self.lock().done = asked;
     }
@@ -486,7 +487,7 @@ impl Nudges {
         self.changed.notify_one();
     }
 
-    /// Waits for a compaction, a request, the end, or the time to be over.
+    /// Waits for a compaction, a request, a stop or the timeout.
     pub(super) fn wait(&self, timeout: std::time::Duration, known: Option<Revision>, asked: u64) -> Nudge {
         let idle = |nudge: &mut Nudge| !nudge.stop && nudge.compacted == known && nudge.asked == asked;
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);

@@ -1,23 +1,23 @@
-//! An archive on its way into this member: received into a file, found whole, synced, and kept until it is the state.
+//! Stages an incoming snapshot: writes it to a file, verifies and syncs it, and keeps it until it is installed.
 //!
 //! ```text
 //! DATA/archive/partial   chunks as they come; nothing relies on it
 //! DATA/archive/staged    whole and synced before it got this name
 //! ```
-//! There is one archive at a time. `partial` may hold anything after a crash: what is whole of it is found out by reading
-//! it, and is *written again* before it counts, because a sync that failed in an earlier life leaves its pages readable
-//! and clean (`docs/decisions/storage.md`). `staged` is believed to be there as `log`'s marks believe what
-//! was synced before them, and is still checked block by block whenever it is read.
 //!
-//! *Invariants*
-//! - *Staged means whole and durable*: the name is given after the last check and the sync, and is itself durable before
-//!   anybody hears of it (`archive_torture` in the test crate crashes at every call).
-//! - *What raft took is kept* until the state that it became is flushed: nothing replaces or removes it (asserts).
-//! - *Every answer of this struct is true after a crash but [`ToSender::Have`]*, which only says where to go on.
+//! There is one snapshot at a time. After a crash `partial` may hold anything. Its valid prefix is found by reading and
+//! is *rewritten* before use, because a failed sync leaves pages readable and clean (`docs/decisions/storage.md`). Like
+//! data below the log's sync watermark, `staged` is trusted to be durable, but each block is verified when read.
 //!
-//! The files are written by whoever receives, a chunk at a time, and synced after each, so that no sync is long: others
-//! write to the same disk. What is synced or read leaves the kernel's cache, so the same few pages serve all of the file. All of it
-//! blocks: an async caller uses a thread for it.
+//! The receiver syncs after each chunk, so that no long sync stalls other writers on the disk. Synced or read data is
+//! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
+//!
+//! # Invariants
+//!
+//! - A staged snapshot is complete and durable. The rename follows verification and the sync, and is durable before it
+//!   is reported (`archive_torture` in the test crate crashes at every call).
+//! - A snapshot that Raft accepted is not replaced or removed until the installed state is flushed (assertions).
+//! - Every response stays true after a crash, except [`ToSender::Have`], which only gives a resume point.
 
 use std::{io, sync::Arc};
 
@@ -32,12 +32,12 @@ use crate::{
 const PARTIAL: &str = "partial";
 const STAGED: &str = "staged";
 
-/// Read at a time when a file is looked through.
+/// Bytes read at a time when verifying a file.
 const READ_BYTES: u64 = 1 << 20;
-/// Of the kernel's cache of files, which drops only whole ones.
+/// The largest page size of the page cache, which evicts only whole pages.
 const LARGEST_PAGE: u64 = 2 << 20;
 
-/// A file operation failed: final, as it is for the log. What the failed call did is unknown until the next start.
+/// A fatal file error, as for the log. The call's effect is unknown until the next start.
 #[derive(Debug, thiserror::Error)]
 #[error("archive: cannot {action} {file}: {source}")]
 pub struct StagingFailed {
@@ -56,11 +56,11 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
     move |source| StagingFailed { action, file, source }
 }
 
-/// Names one beginning of a transfer: chunks that a connection sends after another one has begun are not taken.
+/// Identifies one transfer attempt. Its chunks are rejected once a later attempt has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session(u64);
 
-/// See the top of this file.
+/// The staging area for one incoming snapshot.
 pub struct Staging<I: LogIo> {
     io: Arc<I>,
     cluster: ClusterId,
@@ -71,12 +71,12 @@ pub struct Staging<I: LogIo> {
 
 enum Slot<F> {
     Empty,
-    /// What an earlier life left of some archive.
+    /// A partial snapshot left by an earlier boot.
     Left(F),
     Partial {
         file: F,
         receiver: Box<Receiver>,
-        /// Of the leader that sends it.
+        /// The sending leader's term.
         term: Term,
     },
     Staged {
@@ -86,29 +86,28 @@ enum Slot<F> {
     },
 }
 
-/// Who relies on the staged archive.
+/// Whether the staged snapshot is in use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Claim {
-    /// Nobody: an earlier life left it, and another one may take its place.
+    /// Left by an earlier boot, and may be replaced.
     None,
-    /// Raft, or the state that is being made of it.
+    /// In use by Raft or by an install.
     Held,
 }
 
 impl<I: LogIo> Staging<I> {
-    /// Looks at what an earlier life left. A staged archive that does not read back as a whole one is thrown away: who
-    /// needs it finds it missing.
+    /// Loads the files left by an earlier boot. Deletes a staged snapshot that fails verification.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn open(io: I, cluster: ClusterId) -> Result<Self, StagingFailed> {
         let mut staging =
             Self { io: Arc::new(io), cluster, slot: Slot::Empty, session: 0, chunk_bytes: CHUNK_BYTES as u64 };
         let names = staging.io.list().map_err(failed("list", "the folder of archives"))?;
         let has = |name: &str| names.iter().any(|found| found == name);
         if has(STAGED) {
-            // An earlier life may have died between giving the name and making it durable. Raft is told of what is found,
-            // and its log begins behind it: a loss of power must not take the name back then.
+            // A crash may have left the rename unsynced. Raft may restart its log after this snapshot, so a later power
+            // failure must not undo the rename.
             staging.io.sync_dir().map_err(failed("sync the folder of", STAGED))?;
             let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
             match staging.look_through(&file)? {
@@ -128,7 +127,7 @@ impl<I: LogIo> Staging<I> {
         Ok(staging)
     }
 
-    /// Takes chunks of another size, which the sender has too.
+    /// Overrides the chunk size, which must match the sender's.
     #[must_use]
     pub fn in_chunks_of(self, bytes: usize) -> Self {
         Self { chunk_bytes: bytes as u64, ..self }
@@ -163,11 +162,11 @@ impl<I: LogIo> Staging<I> {
     }
 
     fn remove(&self, name: &'static str) -> Result<(), StagingFailed> {
-        // It need not be durable: what comes back is looked at as anything else.
+        // This need not be durable, since a file that reappears is verified like any other.
         self.io.unlink(name).map_err(failed("remove", name))
     }
 
-    /// The archive that is whole and durable here.
+    /// Returns the complete, durable snapshot, if any.
     #[must_use]
     pub fn staged(&self) -> Option<&ArchiveMeta> {
         match &self.slot {
@@ -176,17 +175,18 @@ impl<I: LogIo> Staging<I> {
         }
     }
 
-    /// An archive is not even looked at.
+    /// Rejects a snapshot without examining it.
     pub fn refuse(&self, why: Refusal) -> (Session, ToSender) {
         (Session(self.session), ToSender::Refused(why))
     }
 
-    /// A leader of `term` wants to send this archive to this member, which has applied `applied`. The answer is for the
-    /// leader; chunks come with the session. When the answer is [`ToSender::Staged`], the archive is claimed for the
-    /// caller, as after the last chunk.
+    /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
+    ///
+    /// Returns the session for its chunks and the response for the leader. On [`ToSender::Staged`], the snapshot is
+    /// claimed for the caller, as after the last chunk.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn begin(
         &mut self,
         meta: &ArchiveMeta,
@@ -205,7 +205,7 @@ impl<I: LogIo> Staging<I> {
                 *claim = Claim::Held;
                 return answer(ToSender::Staged);
             }
-            // The newest leader's counts: an older one may be gone in the middle of its own.
+            // The latest leader wins, since an older one may have died mid-transfer.
             Slot::Partial { term: older, .. } if term < *older => return answer(ToSender::Refused(Refusal::Busy)),
             Slot::Partial { receiver, term: older, .. } if receiver.meta() == meta => {
                 *older = term;
@@ -217,7 +217,7 @@ impl<I: LogIo> Staging<I> {
         answer(ToSender::Have(have))
     }
 
-    /// Makes the slot this archive's, with what an earlier life left of it.
+    /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
     fn take_up(&mut self, meta: &ArchiveMeta, term: Term) -> Result<u64, StagingFailed> {
         match std::mem::replace(&mut self.slot, Slot::Empty) {
             Slot::Left(file) => {
@@ -239,10 +239,10 @@ impl<I: LogIo> Staging<I> {
         Ok(0)
     }
 
-    /// The chunks at the beginning of the file that are of this archive, written again.
+    /// Rewrites the file's leading chunks that belong to this snapshot, and returns a receiver positioned after them.
     fn what_is_left(&self, file: &I::File, meta: &ArchiveMeta) -> Result<Receiver, StagingFailed> {
         let length = self.io.len(file).map_err(failed("measure", PARTIAL))?;
-        // The last chunk comes again anyhow: only it can be shorter, and its sender knows that it is the last.
+        // Always refetch the last chunk. It may be the snapshot's final one, which only the sender knows.
         let mut whole = (length / self.chunk_bytes).saturating_sub(1);
         let chunk = |number: u64| -> Result<Chunk, StagingFailed> {
             let bytes = self.read(file, PARTIAL, number * self.chunk_bytes, self.chunk_bytes)?;
@@ -268,10 +268,10 @@ impl<I: LogIo> Staging<I> {
         Ok(receiver)
     }
 
-    /// Takes a chunk. [`ToSender::Staged`] claims the archive for the caller, who offers it to raft.
+    /// Stores a chunk. On [`ToSender::Staged`], the snapshot is claimed for the caller to offer to Raft.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn chunk(&mut self, session: Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
         let busy = Ok(ToSender::Refused(Refusal::Busy));
         if session.0 != self.session {
@@ -286,7 +286,7 @@ impl<I: LogIo> Staging<I> {
             Err(broken) => return self.give_up(&broken, Refusal::Broken),
         };
         match self.io.write_at(file, offset, &chunk.bytes) {
-            // No promise is broken by a full disk: a member that serves goes on without this archive.
+            // A full disk loses no acknowledged data here, so keep serving without this snapshot.
             Err(error) if failure::is_full(error.kind()) => {
                 return self.give_up(&error, Refusal::NoSpace);
             }
@@ -313,10 +313,10 @@ impl<I: LogIo> Staging<I> {
         Ok(ToSender::Refused(refusal))
     }
 
-    /// Raft has no use for the staged archive, or the state is made of it and flushed: it can go.
+    /// Deletes the staged snapshot, after Raft ignored it or its state was installed and flushed.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn discard(&mut self, meta: &ArchiveMeta) -> Result<(), StagingFailed> {
         match &self.slot {
             Slot::Staged { meta: staged, .. } if staged == meta => {
@@ -327,10 +327,10 @@ impl<I: LogIo> Staging<I> {
         }
     }
 
-    /// At a start: an archive that the state does not need, because it is as far. Others may still be of use.
+    /// At start-up, deletes a staged snapshot at or below `applied`. A newer one may still be useful.
     ///
     /// # Errors
-    /// Final.
+    /// Any error is fatal to the member.
     pub fn discard_applied(&mut self, applied: LogIndex) -> Result<(), StagingFailed> {
         match self.staged().filter(|meta| meta.index <= applied).cloned() {
             Some(meta) => self.discard(&meta),
@@ -338,14 +338,14 @@ impl<I: LogIo> Staging<I> {
         }
     }
 
-    /// At a start: the staged archive is to become the state.
+    /// Claims the staged snapshot for installation, so that it cannot be replaced.
     pub fn claim(&mut self) {
         if let Slot::Staged { claim, .. } = &mut self.slot {
             *claim = Claim::Held;
         }
     }
 
-    /// Bytes of the staged archive from an offset on; empty at its end.
+    /// Reads up to `most` bytes of the staged snapshot at offset `at`. Empty at the end.
     pub(super) fn read_staged(&self, at: u64, most: u64) -> Result<Vec<u8>, StagingFailed> {
         let Slot::Staged { file, claim: Claim::Held, .. } = &self.slot else {
             panic!("only what is staged and claimed is read")
@@ -358,7 +358,7 @@ impl<I: LogIo> Staging<I> {
     }
 }
 
-/// Whether the state within is the one that the head names.
+/// Returns whether the snapshot's contents match its header.
 fn fits(meta: &ArchiveMeta, applied: Option<&bytes::Bytes>) -> bool {
     applied.and_then(Point::of_value).is_some_and(|point| {
         (point.index, point.term, point.revision) == (meta.index, meta.term, meta.revision)

@@ -45,53 +45,53 @@ use crate::{
     watch::MaxWatchers,
 };
 
-/// A member of the cluster as it is first made.
+/// An initial member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
     pub name: String,
     pub peer_urls: Vec<String>,
 }
 
-/// What the data folder is to hold.
+/// The expected contents of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// A member, or nothing: then one is founded.
+    /// Any member. An empty directory is bootstrapped.
     Found,
-    /// The member that would be founded, or nothing: then it is founded.
+    /// Only the configured initial member. An empty directory is bootstrapped.
     FoundThis,
-    /// A member, or nothing: then the cluster is asked which of its members this one is ([`Opening::claim`]).
+    /// Any member. With an empty directory, the member joins an existing cluster ([`Opening::claim`]).
     Join,
-    /// A member that ran before, and with these ids where they are given.
+    /// A member that has run before, with these IDs if given.
     Resume {
         cluster: Option<ClusterId>,
         member: Option<MemberId>,
-        /// What to tell whoever started this on nothing.
+        /// Advice to include in the error if there is no such member.
         on_nothing: &'static str,
     },
 }
 
-/// All that a member is told. Times in milliseconds, sizes in bytes.
+/// A member's configuration. Times are in milliseconds, and sizes in bytes.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     pub data_dir: PathBuf,
-    /// Where the raft log of a new member is to stand, if not in its data folder.
+    /// Where to create a new member's Raft log, if outside its data directory.
     pub log_dir: Option<PathBuf>,
-    /// Nothing of the raft log is synced: what was acknowledged does not survive a power cut.
+    /// Disables log syncs, so a power failure may lose acknowledged writes.
     pub unsafe_no_sync: bool,
     pub name: String,
-    /// What the member tells others to reach it by.
+    /// The advertised client URLs.
     pub client_urls: Vec<String>,
     pub mode: Mode,
-    /// The first members; which of them this one is, its name says. Looked at only at the first start, and what is wrong
-    /// with it told only then.
+    /// The initial members, among which `name` identifies this one. Used at the first start, and an error is reported
+    /// only then.
     pub initial: Result<Vec<InitialMember>, String>,
     pub token: String,
-    /// What the cluster told a newcomer when it let it in; see [`Opening::let_in`].
+    /// The membership received when joining. See [`Opening::let_in`].
     pub let_in: Option<LetIn>,
     pub host: Host,
     pub engine: EngineOptions,
     pub log_segment_bytes: u64,
-    /// Holds room on the disk back, for when it is full.
+    /// Whether to reserve disk space with a ballast file.
     pub hold_ballast: bool,
     pub keep_log: KeepLog,
     pub history_pace: HistoryPace,
@@ -105,17 +105,17 @@ pub struct NodeConfig {
     pub max_request_bytes: usize,
     /// Limit on the key-values in the responses to one batch of writes.
     pub max_reply_bytes: usize,
-    /// Writes of clients under way at a time.
+    /// Maximum client writes in flight.
     pub max_writes: usize,
-    /// How much the store may hold; none: whatever the disk takes.
+    /// The storage quota, or `None` for no limit.
     pub quota_bytes: Option<u64>,
     pub auto_compaction: Option<AutoCompaction>,
-    /// How often a leader looks whether a downgrade is done; 0 for never.
+    /// How often the leader checks whether a downgrade is complete. 0 disables the check.
     pub downgrade_check_ms: u64,
     pub elections: Elections,
-    /// A batch of entries that takes longer to apply is worth a warning.
+    /// A batch that takes longer to apply logs a warning.
     pub slow_apply_ms: u64,
-    /// How long a simple token that nobody uses is good.
+    /// How long an unused simple token stays valid.
     pub token_ttl_ms: u64,
 }
 
@@ -159,16 +159,16 @@ impl NodeConfig {
     }
 }
 
-/// A running member. Dropping it without [`Node::stop`] leaves its threads running until the process ends: that is a
-/// crash, and loses nothing that was promised.
+/// A running member. Dropping it without [`Node::stop`] leaves its threads running until the process exits. That is
+/// equivalent to a crash and loses nothing acknowledged.
 pub struct Node {
     running: Running,
-    /// Holds the lock of the data folder.
+    /// Holds the data directory's lock.
     dir: DataDir,
 }
 
-/// A member whose disk is open and whose raft does not run yet. It can say who it is, and nothing it says promises
-/// anything: what `peer` needs to ask the other members whether this one may start.
+/// A member whose storage is open but whose Raft has not started. It cannot vote or acknowledge, but provides the
+/// identity that `peer` needs to ask whether it may start.
 pub struct Prepared<V: Volume = DataDir> {
     pub(super) config: NodeConfig,
     pub(super) dir: V,
@@ -179,24 +179,24 @@ pub struct Prepared<V: Volume = DataDir> {
     pub(super) transport: Transport,
 }
 
-/// What the disk held.
+/// The condition of the data found on disk.
 pub(super) enum Found<Io: LogIo> {
     Whole(Box<Whole<Io>>),
-    /// Other members have to help first ([`Prepared::recover`]).
+    /// The member must first recover from its peers ([`Prepared::recover`]).
     Ill(Box<Ill>),
 }
 
-/// Log and state that fit together.
+/// A log that is consistent with the state.
 pub(super) struct Whole<Io: LogIo> {
     pub(super) log: LogStore<Io>,
     pub(super) recovered: Recovered,
-    /// The members of the cluster as it is first made; none if the member has state already.
+    /// The initial members to bootstrap with, or `None` if a state exists.
     first: Option<Vec<Member>>,
-    /// Others helped just now.
+    /// Whether the member has just recovered from its peers.
     pub(super) healed: bool,
 }
 
-/// A data folder that was found and locked, and nothing more.
+/// A locked data directory whose contents are not yet open.
 pub struct Opening<V: Volume = DataDir> {
     config: NodeConfig,
     folder: Mounted<V>,
@@ -222,13 +222,13 @@ impl<V: Volume> Opening<V> {
         Ok(Self { config, folder })
     }
 
-    /// Of a member's folder that somebody else found and locked.
+    /// Wraps a data directory that the caller has already locked.
     #[must_use]
     pub fn of(dir: V, config: NodeConfig) -> Self {
         Self { config, folder: Mounted::Member(dir) }
     }
 
-    /// What to ask a member of the cluster before this folder may be used; none if nothing has to be asked.
+    /// Returns the claim to send to the cluster before this directory may be used, if one is needed.
     #[must_use]
     pub fn claim(&self) -> Option<Claim> {
         match &self.folder {
@@ -236,30 +236,30 @@ impl<V: Volume> Opening<V> {
             Mounted::Empty(_) => Some(Claim::Unknown),
             Mounted::Member(dir) => {
                 let Stored { cluster, member, incarnation, initialised, ref origin, .. } = *dir.identity();
-                // A restored one is not let in, it begins with the others that were restored.
+                // A restored member does not join. It starts together with the other restored members.
                 (!initialised && origin.is_none()).then_some(Claim::Known { cluster, member, incarnation })
             }
         }
     }
 
-    /// Makes an empty folder that of a member that the cluster waits for.
+    /// Initializes an empty directory with the given IDs.
     ///
     /// # Errors
-    /// If its files cannot be written.
+    /// Fails if its files cannot be written.
     pub fn found(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
         let Mounted::Empty(fresh) = self.folder else { return Ok(self) };
         let dir = V::create(fresh, Stored::new(cluster, member, self.config.host.random()))?;
         Ok(Self { folder: Mounted::Member(dir), ..self })
     }
 
-    /// The cluster let this folder in.
+    /// Records that the cluster admitted this member.
     #[must_use]
     pub fn let_in(mut self, let_in: LetIn) -> Self {
         self.config.let_in = Some(let_in);
         self
     }
 
-    /// Opens what is in the folder.
+    /// Opens the log and the store.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -280,7 +280,7 @@ impl<V: Volume> Opening<V> {
             Err(error) => Found::Ill(Box::new(heal::diagnose(error, &config, &dir, &state, &engine)?)),
         };
         let view = engine.view();
-        // Who recovers offers nothing of what it may have lost.
+        // A recovering member reports an empty log, since it may have lost any entry.
         let (last, known) = match &found {
             Found::Whole(whole) => (whole.recovered.last, whole.first.as_ref()),
             Found::Ill(ill) => (LogIndex(0), Some(&ill.members)),
@@ -296,7 +296,7 @@ impl<V: Volume> Opening<V> {
 }
 
 impl<V: Volume> Prepared<V> {
-    /// Who this member is on its disk.
+    /// Returns the identity stored on disk.
     #[must_use]
     pub fn identity(&self) -> &Stored {
         self.dir.identity()
@@ -311,29 +311,29 @@ impl<V: Volume> Prepared<V> {
         }
     }
 
-    /// Whether the other members must be asked before raft may start: this member never ran with this folder, and one
-    /// that ran with another folder may have promised something.
+    /// Returns whether a handshake with peers must precede Raft. This directory has never run, and an earlier one with
+    /// the same ID may have voted or acknowledged entries.
     #[must_use]
     pub fn must_greet(&self) -> bool {
         !self.dir.identity().initialised && self.config.let_in.is_none() && self.members().len() > 1
     }
 
-    /// Members that the cluster named when it let this one in: its own table is older.
+    /// Returns the members listed in the join response, which is newer than this member's table.
     #[must_use]
     pub fn named(&self) -> BTreeMap<MemberId, Vec<String>> {
         self.config.let_in.as_ref().map(|let_in| let_in.members.iter().cloned().collect()).unwrap_or_default()
     }
 
-    /// The queues between this member and the room `peer`.
+    /// Returns the queues between this member and the `peer` module.
     #[must_use]
     pub fn transport(&self) -> Transport {
         self.transport.clone()
     }
 
-    /// The incarnations of other members that this one remembers.
+    /// Loads the recorded incarnations of peers.
     ///
     /// # Errors
-    /// If the file cannot be read or believed.
+    /// Fails if the file is unreadable or invalid.
     pub fn known_peers(&self) -> Result<KnownPeers<V::Io>, StartError> {
         let known = KnownPeers::open(self.dir.files(Area::Root, &self.config));
         Ok(known.map_err(|error| error.at(&self.config.data_dir))?)
@@ -408,7 +408,7 @@ impl Prepared {
 }
 
 impl Node {
-    /// Opens or founds the member and starts it, without asking other members.
+    /// Opens or bootstraps the member and starts it, without contacting peers first.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -416,7 +416,7 @@ impl Node {
         Self::prepare(config)?.start()
     }
 
-    /// Opens or founds the member.
+    /// Opens or bootstraps the member.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -424,7 +424,7 @@ impl Node {
         Self::open(config)?.prepare()
     }
 
-    /// Finds and locks the data folder.
+    /// Opens and locks the data directory.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -440,11 +440,11 @@ impl Node {
         Ok(opening)
     }
 
-    /// The door to the member for the tokio runtime that calls: each runtime opens its own. It starts one task there,
-    /// which carries proposals and answers and lives as long as the runtime.
+    /// Creates a handle for the calling tokio runtime. Each runtime needs its own. Spawns a task that dispatches
+    /// requests and responses for as long as the runtime lives.
     ///
     /// # Panics
-    /// Outside a tokio runtime, and for the 257th runtime.
+    /// Panics outside a tokio runtime, or if 255 handles have already been created.
     #[must_use]
     pub fn handle(&self) -> Handle {
         let (handle, carrier) = self.running.handle().expect("there are fewer than 256 runtimes: one per core");
@@ -462,27 +462,27 @@ impl Node {
         &self.running.shared.stats
     }
 
-    /// The queues between this member and the room `peer`.
+    /// Returns the queues between this member and the `peer` module.
     #[must_use]
     pub fn transport(&self) -> &Transport {
         &self.running.transport
     }
 
-    /// If this member leads others, hands leadership to the one that has the most of the log. Takes a second at most;
-    /// clients are served meanwhile.
+    /// If this member leads other voters, transfers leadership to the most up-to-date one. Blocks for at most a second,
+    /// during which clients are still served.
     pub fn hand_over(&self) {
         self.running.hand_over();
     }
 
-    /// Refuses what is new, answers what is in flight (at most 7 s long, 1 s with other voters), makes everything durable
-    /// and lets the data folder go.
+    /// Rejects new requests, waits for those in flight (up to 7 s, or 1 s with other voters), makes everything durable
+    /// and unlocks the data directory.
     pub fn stop(self) {
         self.running.stop();
         drop(self.dir);
     }
 }
 
-/// Opens the log, and puts in the archive that is due.
+/// Opens the log and installs any pending snapshot.
 pub(super) fn take_up<V: Volume>(
     config: &NodeConfig,
     dir: &V,
@@ -512,8 +512,8 @@ pub(super) fn take_up<V: Volume>(
     Ok(Whole { log, recovered, first, healed: false })
 }
 
-/// The members, for who has no state to look into: as they were noted, or as the start line has them, if it is the line with which
-/// this cluster was founded.
+/// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
+/// this cluster's ID.
 pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> Vec<Member> {
     let stored = dir.identity();
     let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
@@ -525,7 +525,7 @@ fn open_dir(config: &NodeConfig) -> Result<Mounted<DataDir>, StartError> {
     if let Mode::Resume { on_nothing, .. } = config.mode
         && std::fs::metadata(&config.data_dir).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
     {
-        // Not even the folder is made.
+        // Fail without creating the directory.
         return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it does not exist", on_nothing });
     }
     Ok(match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref())? {
@@ -534,7 +534,7 @@ fn open_dir(config: &NodeConfig) -> Result<Mounted<DataDir>, StartError> {
     })
 }
 
-/// A log is never moved by a start: who says another place than it has is told.
+/// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
 fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
     let Some(wanted) = &config.log_dir else { return };
     let is = dir.log_dir().canonicalize().ok();
@@ -544,21 +544,21 @@ fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
     }
 }
 
-/// What a member that never ran begins with: the first members, which no entry of the log names.
+/// Returns the initial members for a first start. They appear in no log entry.
 fn begin_with(config: &NodeConfig, stored: &Stored) -> Result<Vec<Member>, StartError> {
     if let Some(let_in) = &config.let_in {
         return Ok(let_in.founders.iter().map(|(id, urls)| Member::founder(*id, urls.clone())).collect());
     }
     let mut first = first_members(config, stored.origin.as_ref())?;
     if first.this != stored.member {
-        // Nobody else has heard of a founder that is alone: it goes on with the ids in its folder, as a member that ran.
+        // No peer knows a sole initial member, so it keeps its stored IDs, like a member that has run.
         let [alone] = &mut first.all[..] else { return Err(StartError::OtherMember(config.name.clone())) };
         alone.id = stored.member;
     }
     Ok(first.all)
 }
 
-/// Whether the member in the folder is one that the mode allows.
+/// Checks that the configured mode allows the stored identity.
 fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
     let (cluster, member) = match config.mode {
         Mode::Found | Mode::Join => return Ok(()),
@@ -584,7 +584,8 @@ fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
     Ok(())
 }
 
-/// A member that does not understand what all others agreed upon would stop at the first entry of that level.
+/// Rejects a cluster feature level above this binary's. The member would otherwise stop at the first entry of that
+/// level.
 fn check_level(config: &NodeConfig, state: &State) -> Result<(), StartError> {
     let agreed = version::cluster(&state.read_view().view).level;
     let ours = config.host.level;

@@ -1,4 +1,4 @@
-//! What is counted about a member, as plain numbers; the metrics page gives them etcd's names.
+//! A member's raw statistics. The metrics endpoint exports them under etcd's names.
 
 use std::{
     collections::BTreeMap,
@@ -45,41 +45,41 @@ impl Histogram {
     }
 }
 
-/// All of it only rises, unless the name says otherwise.
+/// A member's statistics. Fields are counters unless their name or comment describes a gauge.
 #[derive(Debug, Default)]
 pub struct Stats {
     pub proposals_failed: AtomicU64,
     pub leader_changes: AtomicU64,
-    /// Each is one sync of the raft log.
+    /// Durations of Raft log syncs.
     pub log_syncs: Histogram,
     pub log_entries: AtomicU64,
     pub log_bytes: AtomicU64,
-    /// Each is one write to the engine, of what was committed together.
+    /// Durations of applying one batch of committed entries.
     pub applies: Histogram,
     pub applied_entries: AtomicU64,
     pub applied: super::apply_stats::ApplyStats,
     pub slow_applies: AtomicU64,
-    /// States that came as an archive.
+    /// Snapshots installed.
     pub archives_installed: AtomicU64,
-    /// Entries of which a majority made the same as this member.
+    /// Entries whose apply results matched a majority's.
     pub entries_compared: AtomicU64,
     pub scrubs: AtomicU64,
-    /// 1 while the last scrub has met damage.
+    /// 1 if the last scrub found damage.
     pub damaged: AtomicU64,
     pub slow_disk_hand_overs: AtomicU64,
     pub reads_confirmed: AtomicU64,
     pub flushes: Histogram,
-    /// Those that the state has now.
+    /// Current number of leases.
     pub leases: AtomicU64,
     pub leases_expired: AtomicU64,
     pub messages_dropped: AtomicU64,
     traffic: RwLock<BTreeMap<MemberId, Arc<Traffic>>>,
-    /// Messages that no correct member sends.
+    /// Peer messages rejected as invalid.
     pub messages_refused: AtomicU64,
-    /// Times when reads found no leader to confirm them for as long as a client waits.
+    /// Times that reads timed out waiting for a leader's confirmation.
     pub slow_reads: AtomicU64,
     pub late_heartbeats: AtomicU64,
-    /// Of the hub, once it runs.
+    /// The watch hub's statistics, once it runs.
     pub watching: OnceLock<Arc<HubStats>>,
 }
 
@@ -94,14 +94,14 @@ pub const ROUND_TRIPS_US: [u64; 16] = {
     bounds
 };
 
-/// What went over the wire to and from one member. All of it only rises, unless the name says otherwise.
+/// Network statistics for one peer. Fields are counters unless their name or comment describes a gauge.
 #[derive(Debug, Default)]
 pub struct Traffic {
     pub sent_bytes: AtomicU64,
     pub received_bytes: AtomicU64,
     /// Messages that were dropped instead of sent.
     pub send_failures: AtomicU64,
-    /// Connections from that member that were closed for what came in.
+    /// Incoming connections closed because of invalid input.
     pub receive_failures: AtomicU64,
     /// Lanes that are connected now.
     pub connected: AtomicU64,
@@ -118,13 +118,13 @@ impl Traffic {
         *lock(&self.connected_since) = connected.then(Instant::now);
     }
 
-    /// For how long the member has been connected without a break; None: it is not.
+    /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
     #[must_use]
     pub fn connected_for(&self) -> Option<Duration> {
         lock(&self.connected_since).map(|since| since.elapsed())
     }
 
-    /// A ping came back.
+    /// Records a ping's round-trip time.
     pub fn round_trip(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.round_trips[ROUND_TRIPS_US.partition_point(|bound| *bound < us)].fetch_add(1, Relaxed);
@@ -143,12 +143,12 @@ impl Stats {
         counter.fetch_add(amount, Relaxed);
     }
 
-    /// The numbers of one other member.
+    /// Returns the statistics for one peer.
     pub(super) fn traffic_with(&self, member: MemberId) -> Arc<Traffic> {
         Arc::clone(self.traffic.write().unwrap_or_else(PoisonError::into_inner).entry(member).or_default())
     }
 
-    /// The numbers of each other member.
+    /// Returns the statistics for each peer.
     #[must_use]
     pub fn traffic(&self) -> Vec<(MemberId, Arc<Traffic>)> {
         let traffic = self.traffic.read().unwrap_or_else(PoisonError::into_inner);

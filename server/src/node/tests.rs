@@ -1,4 +1,4 @@
-//! Tests of the room: raft step by step, hand-overs, and what a start makes of what it finds.
+//! Tests of `node`: Raft steps, communication between threads, and start-up.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![cfg_attr(not(test), allow(dead_code, unused_imports, reason = "the package `fuzz/` needs a group and no more"))]

@@ -1,4 +1,4 @@
-//! Node's threads: named, and none of them may die alone.
+//! Spawns the node's named threads. A panic in any of them stops the process.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -8,15 +8,15 @@ use std::{
 
 use crate::{failure::Failure, state};
 
-/// Exit code of a member that met something it cannot go on from in its own state: `EX_SOFTWARE` of `sysexits.h`.
+/// Exit code for an unrecoverable error in the member's state (`EX_SOFTWARE` in `sysexits.h`).
 pub const EXIT_STATE: i32 = 70;
 
-/// Stops the process: a member that went on might do harm.
+/// Stops the process because continuing would be unsafe.
 pub(super) fn stop_process(why: impl Into<Failure>) -> ! {
     why.into().stop()
 }
 
-/// This program met something that it cannot go on from.
+/// Builds the failure for an unrecoverable internal error.
 pub(super) fn broken(text: String) -> Failure {
     Failure { code: EXIT_STATE, cause: "state-broken", text }
 }
@@ -27,12 +27,12 @@ impl From<state::Stop> for Failure {
     }
 }
 
-/// How much a thread that nobody waits for gives way: of a core that it shares with one that clients wait for it gets a
-/// tenth (sched(7), weights of nice values).
+/// Nice value of background threads. They get a tenth of a core that they share with a foreground thread (see
+/// sched(7)).
 const GIVES_WAY: i32 = 10;
 
-/// Starts a thread that takes the process down if it panics: with one thread gone the others would wait for ever.
-/// (A release build aborts on a panic before this is reached.)
+/// Spawns a thread that stops the process if it panics, because the other threads would wait for it forever. Release
+/// builds abort on panic before this applies.
 pub fn spawn<R: Send + 'static>(
     name: &'static str,
     run: impl FnOnce() -> R + Send + 'static,
@@ -40,17 +40,17 @@ pub fn spawn<R: Send + 'static>(
     Builder::new().name(name.to_owned()).spawn(move || in_place_of(name, run))
 }
 
-/// Does work of the thread of this name, wherever it is called: if it panics, the process stops.
+/// Runs work of the named thread on the calling thread. A panic stops the process.
 pub(super) fn in_place_of<R>(name: &'static str, run: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| stop_process(broken(format!("the thread {name} panicked"))))
 }
 
-/// Who panics with a lock held takes the process down, so one that is poisoned is never used for long.
+/// Locks the mutex, ignoring poisoning: a panic stops the process anyway.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// As [`spawn`], for work that gives way to what clients wait for.
+/// Like [`spawn`], but at background priority.
 pub(super) fn spawn_behind<R: Send + 'static>(
     name: &'static str,
     run: impl FnOnce() -> R + Send + 'static,
@@ -61,7 +61,8 @@ pub(super) fn spawn_behind<R: Send + 'static>(
     })
 }
 
-/// Does work that gives way, while the caller waits: a thread that gave way itself would not get its priority back.
+/// Runs `run` at background priority and waits for it. Uses a new thread because the caller could not restore its own
+/// priority.
 pub(super) fn behind<R: Send>(name: &'static str, run: impl FnOnce() -> R + Send) -> R {
     let run = || {
         give_way();
@@ -74,8 +75,8 @@ pub(super) fn behind<R: Send>(name: &'static str, run: impl FnOnce() -> R + Send
     })
 }
 
-/// From now on the calling thread gives way to what clients wait for. On Linux a priority is a thread's own (setpriority(2),
-/// "C library/kernel differences").
+/// Lowers the calling thread to background priority. On Linux, priority is per thread (setpriority(2), "C
+/// library/kernel differences").
 pub fn give_way() {
     if let Err(error) = rustix::process::setpriority_process(None, GIVES_WAY) {
         tracing::debug!(target: "conclave", %error, "a thread keeps its priority");

@@ -1,17 +1,21 @@
-//! The queues between this member's threads and the room `peer`, both ways.
+//! Message queues between this member's threads and the `peer` module.
 //!
-//! Outwards there is one [`Outbox`] for each other member, with two lanes, so that a heartbeat never waits behind
-//! megabytes of entries. Raft and log threads put messages in and go on; they never wait for a peer. What a lane cannot
-//! take is dropped and counted, because raft sends again what it must: a lane whose connection is down takes nothing, and
-//! a full one refuses new entries (those behind a lost one are worth nothing) but forgets old control messages (a newer
-//! heartbeat says more than an older one). After a loss raft is told once that the member is unreachable, and falls back
-//! from pipelining to probing. Proposals that a lane did not take, or that waited in it when its connection ended, were
-//! certainly not sent: they go back to the driver as if their leader had refused them, which makes them again.
+//! Each peer has one [`Outbox`] with two lanes, so that a heartbeat never waits behind megabytes of entries. The Raft
+//! and log threads never wait for a peer: messages that a lane cannot take are dropped and counted, and Raft resends as
+//! needed.
 //!
-//! Archives have connections of their own, one for each transfer: see `pipe`.
+//! - A disconnected lane accepts nothing.
+//! - A full append lane rejects new entries, because entries after a lost one are useless.
+//! - A full control lane drops its oldest messages, because a newer heartbeat supersedes an older one.
 //!
-//! Inwards [`Transport::deliver`] queues for the raft thread, bounded by `MAX_MESSAGES`; before raft runs everything is
-//! dropped.
+//! After a loss, Raft is notified once that the member is unreachable, and falls back from pipelining to probing.
+//! Proposals that a lane rejected, or still held on disconnect, were definitely not sent. They return to the driver as
+//! if the leader had rejected them, and the driver retries them.
+//!
+//! Each snapshot transfer has its own connection; see `pipe`.
+//!
+//! [`Transport::deliver`] queues up to `MAX_MESSAGES` incoming messages for the Raft thread. It drops all messages
+//! until Raft runs.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,22 +41,22 @@ use super::{
 };
 use crate::types::{LogIndex, MemberId};
 
-/// Messages that wait in a lane. Raft has at most 64 appends under way to a follower, and a few dozen control messages
-/// in a round trip; more than this is a connection that does not move.
+/// Maximum messages queued in a lane. Raft has at most 64 appends in flight per follower and a few dozen control
+/// messages per round trip, so more indicates a stalled connection.
 const MAX_WAITING: usize = 4_096;
-/// Bytes of entries that wait in a lane: raft's window of 64 messages of 1 MiB. One message more passes when less than
-/// this waits, whatever its size: raft joins all that its window allows when a follower is far behind.
+/// Maximum bytes queued in a lane: Raft's window of 64 messages of 1 MiB. Below this limit a message of any size is
+/// accepted, because Raft batches its entire window for a lagging follower.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// What a message takes in a lane beside its entries' data; about the size of its fields.
+/// Approximate size of a queued message, excluding entry data.
 const MESSAGE_BYTES: usize = 128;
 
-/// Which of the ways to a member a message takes.
+/// The connection to a member that a message uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Small and urgent: votes, heartbeats, acknowledgements, reads, questions about leases.
+    /// Small, urgent messages: votes, heartbeats, acknowledgements, reads and lease queries.
     Control,
-    /// Entries, from the leader and forwarded to it. All appends take it, empty ones too: one that overtakes another
-    /// would be refused.
+    /// Entries sent by or forwarded to the leader. Empty appends also use this lane, because a reordered append would
+    /// be rejected.
     Append,
 }
 
@@ -67,7 +71,7 @@ impl Lane {
     }
 }
 
-/// What waits for one member.
+/// The messages queued for one member.
 #[derive(Debug)]
 pub struct Outbox {
     member: MemberId,
@@ -86,7 +90,7 @@ struct LaneQueue {
     open: bool,
     messages: VecDeque<Message>,
     bytes: usize,
-    /// Raft knows that something was lost, and nothing has moved since.
+    /// Raft has been notified of a loss, and nothing has been sent since.
     told: bool,
 }
 
@@ -97,7 +101,7 @@ impl LaneQueue {
     }
 }
 
-/// How many messages a hand-over lost, and whether raft has to hear of it.
+/// The messages that an operation dropped, and whether Raft must be notified.
 #[derive(Debug, Default)]
 struct Lost {
     messages: usize,
@@ -136,7 +140,7 @@ impl Outbox {
         lock(&self.lane(lane).queue)
     }
 
-    /// From now on the lane takes messages: there is a connection that carries them.
+    /// Marks the lane as connected, so that it accepts messages.
     pub fn open(&self, lane: Lane) {
         let mut queue = self.queue(lane);
         assert!(!queue.open, "a lane has one connection at a time");
@@ -148,7 +152,7 @@ impl Outbox {
         }
     }
 
-    /// Puts one message in. What does not fit is lost.
+    /// Queues a message and reports any that were dropped.
     fn put(&self, message: Message) -> Lost {
         let lane = Lane::of(message.kind);
         let mut queue = self.queue(lane);
@@ -176,7 +180,7 @@ impl Outbox {
         lost
     }
 
-    /// Takes what waits in the lane, about `bytes` of it. False: nothing waited.
+    /// Takes about `bytes` of messages from the lane. Returns false if it was empty.
     pub fn take(&self, lane: Lane, bytes: usize, into: &mut Vec<Message>) -> bool {
         let mut queue = self.queue(lane);
         let mut taken = 0;
@@ -192,7 +196,7 @@ impl Outbox {
         taken > 0
     }
 
-    /// Comes back when there may be something to [`Outbox::take`].
+    /// Completes when [`Outbox::take`] may have messages to return.
     pub async fn arrived(&self, lane: Lane) {
         self.lane(lane).arrived.notified().await;
     }
@@ -212,11 +216,11 @@ struct Inner {
     incoming: Pipes<Taking>,
 }
 
-/// Pipes on their way between the two rooms.
+/// A channel that passes pipes between `node` and `peer`.
 #[derive(Debug)]
 struct Pipes<End> {
     put: mpsc::Sender<End>,
-    /// There is one taker; the lock is for the type.
+    /// There is only one consumer; the lock just provides interior mutability.
     take: Mutex<Option<mpsc::Receiver<End>>>,
 }
 
@@ -235,7 +239,7 @@ impl<End> Pipes<End> {
     }
 }
 
-/// See the top of this file. Clones are doors to the same queues.
+/// A handle to the queues described in the module documentation. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Transport(Arc<Inner>);
 
@@ -265,40 +269,40 @@ impl Transport {
         &self.0.rosters
     }
 
-    /// Who the members are, now and after each change.
+    /// Subscribes to the current membership and its changes.
     #[must_use]
     pub fn roster(&self) -> watch::Receiver<Roster> {
         self.0.rosters.follow()
     }
 
-    /// Nobody dials the member any more.
+    /// Removes the outbox of a member that is no longer dialed.
     pub fn forget(&self, member: MemberId) {
         self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner).remove(&member);
     }
 
-    /// Raft takes messages from now on.
+    /// Starts delivering messages to Raft.
     pub(super) fn set_running(&self) {
         self.0.running.store(true, Release);
     }
 
-    /// Whoever took messages for a while takes none any more; those that it left are dropped.
+    /// Stops delivery when a temporary consumer is done, and drops unread messages.
     pub(super) fn pause(&self) {
         self.0.running.store(false, Release);
         let _ = self.0.events.take(&mut Vec::new(), Some(std::time::Duration::ZERO));
     }
 
-    /// From the log thread: everything up to here is durable.
+    /// Records the last durable index. Called by the log thread.
     pub(super) fn set_last(&self, last: LogIndex) {
         self.0.last.store(last.0, Relaxed);
     }
 
-    /// Last durable index of this member's log: what it offers in a hello.
+    /// Returns the last durable log index, which this member advertises in a hello.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         LogIndex(self.0.last.load(Relaxed))
     }
 
-    /// The outbox of a member; made when it is first asked for.
+    /// Returns a member's outbox, creating it on first use.
     #[must_use]
     pub fn outbox(&self, member: MemberId) -> Arc<Outbox> {
         let mut outboxes = self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner);
@@ -322,7 +326,7 @@ impl Transport {
         }
     }
 
-    /// The connection of a lane is gone, and with it what waited.
+    /// Marks the lane as disconnected and drops its queued messages.
     pub fn close(&self, outbox: &Outbox, lane: Lane) {
         let lost = {
             let mut queue = outbox.queue(lane);
@@ -353,7 +357,7 @@ impl Transport {
         }
     }
 
-    /// Messages from a peer, for raft. What raft has no room for is dropped and counted, and its sender sends again.
+    /// Queues a peer's messages for Raft. Messages that do not fit are dropped and counted; the sender resends them.
     pub fn deliver(&self, messages: Vec<Message>) {
         let all = messages.len();
         let taken = if self.0.running.load(Acquire) {
@@ -367,54 +371,55 @@ impl Transport {
         }
     }
 
-    /// Nobody listens where the member was.
+    /// Reports that no process is listening at the member's address.
     pub fn missed(&self, member: MemberId) {
         if self.0.running.load(Acquire) {
             self.0.events.offer(Event::Missed(member), MAX_MESSAGES);
         }
     }
 
-    /// A member said in a hello how far its log reaches.
+    /// Reports the last log index that a member advertised in its hello.
     pub fn offers(&self, member: MemberId, last: LogIndex) {
         if self.0.running.load(Acquire) {
             self.0.events.offer(Event::PeerOffers { member, last }, MAX_MESSAGES);
         }
     }
 
-    /// For node: a connection on which to send an archive to a member. Whether it can be reached is found out by using it.
-    /// None: too many are waiting.
+    /// Opens a pipe on which `node` sends a snapshot to a member. Connection failures appear only on use. Returns
+    /// `None` if too many pipes are pending.
     #[must_use]
     pub fn open_pipe(&self, to: MemberId) -> Option<Giving> {
         let (mine, theirs) = pipe(to);
         self.0.outgoing.put.try_send(theirs).ok().map(|()| mine)
     }
 
-    /// For the room `peer`: the pipes that node opens. The first who asks gets them.
+    /// Gives `peer` the pipes that `node` opens. Only the first caller gets the receiver.
     #[must_use]
     pub fn opened_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
         self.0.outgoing.taker()
     }
 
-    /// For the room `peer`: a member that was let in has connected to send an archive. None: node takes no more.
+    /// Creates a pipe for an admitted member that connected to send a snapshot. Returns `None` if `node` cannot accept
+    /// it.
     #[must_use]
     pub fn accept_pipe(&self, from: MemberId) -> Option<Giving> {
         let (mine, theirs) = pipe(from);
         (self.0.running.load(Acquire) && self.0.incoming.put.try_send(theirs).is_ok()).then_some(mine)
     }
 
-    /// For node: the pipes on which archives come. The first who asks gets them.
+    /// Gives `node` the pipes of incoming snapshots. Only the first caller gets the receiver.
     #[must_use]
     pub fn accepted_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
         self.0.incoming.taker()
     }
 
-    /// Whoever took the pipes for a while leaves them to the next one who asks.
+    /// Hands the receiver back for the next caller of `accepted_pipes`.
     pub(super) fn give_back_pipes(&self, pipes: mpsc::Receiver<Taking>) {
         self.0.incoming.give_back(pipes);
     }
 }
 
-/// What the tests of the room `peer` do in raft's place.
+/// Lets the tests of `peer` stand in for Raft.
 #[cfg(test)]
 impl Transport {
     pub(crate) fn in_test(last: LogIndex) -> Self {
@@ -427,7 +432,7 @@ impl Transport {
         self.send(messages);
     }
 
-    /// What came until now, in words.
+    /// Drains the received events and returns them as text.
     pub(crate) fn came(&self) -> Vec<String> {
         let mut events = Vec::new();
         let _ = self.0.events.take(&mut events, Some(std::time::Duration::from_millis(5)));

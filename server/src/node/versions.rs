@@ -1,5 +1,5 @@
-//! A member tells the others what it is able to do, and its leader what all are able to do: `version` decides, this is
-//! when.
+//! Schedules version proposals: each member publishes its capabilities, and the leader publishes those common to all.
+//! The `version` module makes the decisions.
 
 use conclave_proto::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade, MemberVersion, command::Kind};
 
@@ -10,12 +10,12 @@ use crate::{
     version::{self, Able, Decision, ETCD, Version, decide},
 };
 
-/// A proposal may be lost with a leader; the next try comes after this.
+/// Retry interval for a proposal, which may be lost in a leader change.
 const RETRY_MS: u64 = 1_000;
-/// How often a leader looks when there was nothing to decide: etcd's `monitorVersionInterval`.
+/// The leader's polling interval when there is nothing to decide (etcd's `monitorVersionInterval`).
 const LOOK_MS: u64 = 5_000;
-/// A new cluster's first version waits so long for all members to say what they are able to do; all of them were there
-/// when it began.
+/// How long a new cluster waits for all members to publish their capabilities before setting its first version. All
+/// were present at bootstrap.
 const FIRST_MS: u64 = 5_000;
 
 #[derive(Debug)]
@@ -27,14 +27,14 @@ pub(super) struct Versions {
     decide_ms: u64,
     /// The level that was proposed last, until it is applied.
     proposed_level: Option<u32>,
-    /// Since when this leader waits for members that have not said anything.
+    /// When this leader started waiting for members to publish their capabilities.
     waits_since_ms: Option<u64>,
     downgrade_check_ms: u64,
     end_downgrade_ms: u64,
 }
 
 impl Versions {
-    /// `downgrade_check_ms`: how often it is looked whether a downgrade is done; 0 for never.
+    /// `downgrade_check_ms` is the interval between checks for a completed downgrade; 0 disables them.
     pub(super) fn new(member: MemberId, level: u32, downgrade_check_ms: u64) -> Self {
         Self {
             member,
@@ -49,12 +49,12 @@ impl Versions {
         }
     }
 
-    /// What this member has to say, until the table says so.
+    /// Returns a command that publishes this member's capabilities, until the table contains them.
     pub(super) fn publish(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
         if self.published || now_ms < self.publish_ms {
             return None;
         }
-        // Not a member yet: nobody would hear it.
+        // The proposal would be ignored until this member has been added.
         members::get(view, self.member)?;
         if version::member(view, self.member) == Some(self.able) {
             self.published = true;
@@ -65,12 +65,12 @@ impl Versions {
         Some(Kind::MemberVersion(MemberVersion { member: self.member.0, level: self.able.level, major, minor, patch }))
     }
 
-    /// This member does not lead.
+    /// Resets the leader's timers while this member is not the leader.
     pub(super) fn follow(&mut self) {
         (self.waits_since_ms, self.decide_ms) = (None, 0);
     }
 
-    /// What this member proposes as leader.
+    /// Returns the command to propose as leader, if any.
     pub(super) fn decide(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
         // A new cluster agrees on its level first. Its version must follow without waiting for a retry.
         let level_applied = self.proposed_level.take_if(|level| version::cluster(view).level >= *level).is_some();
@@ -78,7 +78,7 @@ impl Versions {
             return None;
         }
         let agreed = version::cluster(view);
-        // What this member is able to do it need not be told.
+        // This member knows its own capabilities without the table.
         let able = |id| if id == self.member { Some(self.able) } else { version::member(view, id) };
         let parties: Vec<_> = members::all(view).iter().map(|member| (!member.learner, able(member.id))).collect();
         if agreed.cluster.is_none() && parties.iter().any(|(_, able)| able.is_none()) {

@@ -1,11 +1,11 @@
-//! The watch thread: steps the hub when something arrived, and now and then for its progress notices.
+//! The watch thread. Steps the hub when input arrives, and periodically for progress notifications.
 
 use std::{sync::Arc, time::Duration};
 
 use super::shared::Shared;
 use crate::watch::{Hub, HubOptions};
 
-/// The longest sleep: terms in headers and progress intervals are looked at at least so often.
+/// Maximum interval between checks of the header term and of progress deadlines.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) struct WatchThread {

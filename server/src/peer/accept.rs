@@ -1,4 +1,4 @@
-//! Connections that others opened: what is read goes to raft.
+//! Serves inbound peer connections and passes their messages to Raft.
 
 use std::{io, rc::Rc, time::Instant};
 
@@ -22,7 +22,7 @@ use crate::{
     places::Place,
 };
 
-/// Serves those that the door lets through, until it is closed.
+/// Serves connections from the listener until it closes.
 pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Arrived>) {
     while let Some(Arrived { wire, stranger }) = arrived.recv().await {
         let shell = Rc::clone(&shell);
@@ -41,10 +41,10 @@ pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Arri
 async fn serve(mut inbound: Inbound, shell: &Shell, stranger: Place) -> Result<(), WireError> {
     let let_in = tokio::time::timeout(GREET_TIMEOUT, inbound.greet(shell));
     let Some((admitted, purpose)) = let_in.await.map_err(|_| WireError::Silence)?? else { return Ok(()) };
-    // From here on it is one of a few: the newest of its purpose and member.
+    // The connection is now bounded differently: only the newest per member and purpose is kept.
     drop(stranger);
     let outcome = {
-        // A member opens a connection again when it gave up on the old one, which may not have ended here yet.
+        // A member may reconnect before this end has noticed that the old connection is dead.
         let turn = shell.turns.take(admitted.member(), purpose);
         tokio::select! {
             outcome = inbound.receive(shell, admitted, purpose) => outcome,
@@ -82,7 +82,7 @@ impl Inbound {
         Ok(Self { reader, write })
     }
 
-    /// Reads the hello and answers it. None: it was refused.
+    /// Reads the hello and replies. Returns `None` if the connection was not admitted.
     async fn greet(&mut self, shell: &Shell) -> Result<Option<(Admitted, Purpose)>, WireError> {
         self.reader.magic().await?;
         let hello: pb::Hello = self.reader.hello().await?;
@@ -106,7 +106,7 @@ impl Inbound {
                 if judged.moved {
                     shell.moved.notify_one();
                 }
-                // It is there: whoever waits to dial it need not wait any longer.
+                // The member is up, so dial it without waiting for the backoff.
                 shell.kick(admitted.member());
                 Ok(Some((admitted, purpose)))
             }
@@ -117,7 +117,7 @@ impl Inbound {
         }
     }
 
-    /// A newcomer is judged by the whole cluster, and is let in nowhere before it runs.
+    /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
     async fn answer_newcomer(&mut self, shell: &Shell, hello: &pb::Hello) -> Result<(), WireError> {
         let judged = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Refusal::Protocol) };
         let answer = match (judged, hello.join.clone().and_then(join::ask_in), shell.newcomers.get()) {
@@ -132,7 +132,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// Hands on what comes in until the connection ends.
+    /// Forwards incoming messages until the connection ends.
     async fn receive(&mut self, shell: &Shell, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
         if purpose == Purpose::Archive {
             return archive::take(shell, from, &mut self.reader, &mut self.write).await;
@@ -159,7 +159,7 @@ impl Inbound {
                     if received > 0 {
                         heard = Instant::now();
                         Stats::add(&outbox.traffic.received_bytes, received);
-                        // A ping may wait behind megabytes on a slow network; that they arrive is as good.
+                        // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
                         self.pong(0)?;
                     } else if heard.elapsed() > shell.timing.receive_silence() {
                         return Err(WireError::Silence);
@@ -193,7 +193,7 @@ impl Inbound {
         }
     }
 
-    /// Best effort: when there is no room, whoever would read it has not read the earlier ones.
+    /// Sends a pong, best effort: a full buffer means that the peer has not read the earlier ones.
     fn pong(&mut self, number: u64) -> Result<(), WireError> {
         let mut out = BytesMut::with_capacity(32);
         wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number }));

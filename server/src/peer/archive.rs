@@ -1,7 +1,7 @@
-//! Connections for archives: frames are moved between a socket and a pipe of node's, both ways, until one end is gone.
+//! Snapshot connections. Relays frames both ways between a socket and a `node` pipe until either closes.
 //!
-//! What the frames mean, which chunk is next and when it is enough is decided at the pipes' other ends. Here they are only
-//! kept moving: a thread that reads or syncs a disk at its end of the pipe keeps nobody from answering pings.
+//! The transfer logic is at the other end of each pipe, so a thread that reads or syncs the disk there never delays
+//! responses to pings.
 
 use std::{rc::Rc, time::Instant};
 
@@ -27,7 +27,7 @@ pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Tak
         tokio::task::spawn_local(async move {
             let Some(target) = shell.target(pipe.member()) else { return };
             let member = format_args!("{:x}", target.member.0);
-            // Dropping the pipe tells node, which opens another one if it still wants to.
+            // Dropping the pipe notifies `node`, which opens another if needed.
             if let Err(error) = give(&shell, &target, pipe).await {
                 tracing::warn!(target: "conclave", %member, %error, "a connection for an archive ended");
             }
@@ -35,7 +35,7 @@ pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Tak
     }
 }
 
-/// At the end that has the archive.
+/// Runs the sending side of a snapshot transfer.
 async fn give(shell: &Shell, target: &Target, pipe: Taking) -> Result<(), dial::DialError> {
     let mut last = None;
     let urls = target.urls.borrow().clone();
@@ -112,14 +112,14 @@ async fn send(
     }
 }
 
-/// At the end that wants the archive: the connection was let in.
+/// Runs the receiving side of a snapshot transfer on an admitted connection.
 pub(super) async fn take(
     shell: &Shell,
     from: Admitted,
     reader: &mut Reader<ReadEnd>,
     write: &mut WriteEnd,
 ) -> Result<(), WireError> {
-    // Without anybody who takes it the connection ends, and the other end tries again later.
+    // If `node` does not accept the pipe, close the connection. The sender retries later.
     let Some(mut pipe) = shell.transport.accept_pipe(from.member()) else { return Ok(()) };
     let outbox = shell.transport.outbox(from.member());
     let (frames, answers) = pipe.split();
@@ -140,7 +140,7 @@ pub(super) async fn take(
                             return Err(WireError::Unexpected("more chunks than were asked for"));
                         }
                         Err(mpsc::error::TrySendError::Closed(_)) => {
-                            // Node is done with it; what it said last is still to be sent.
+                            // `node` has closed the pipe. Send its remaining responses.
                             while let Ok(answer) = answers.try_recv() {
                                 wire::put_kind(&mut out, convert::to_sender_out(answer));
                             }

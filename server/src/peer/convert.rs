@@ -1,4 +1,4 @@
-//! Between node's messages and those of the wire: by moves, entries' data shared with what was read.
+//! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
 
 use conclave_proto::conclave::peer::v1::{self as pb, archive_answer::State, frame};
 
@@ -50,7 +50,7 @@ const ENTRIES: [(EntryKind, pb::EntryKind); 3] = [
     (EntryKind::ConfChangeV2, pb::EntryKind::ConfChangeV2),
 ];
 
-/// For the wire.
+/// Converts a message to its wire form.
 #[must_use]
 pub fn message_out(message: Message) -> pb::Message {
     let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind).expect("the table has every kind");
@@ -124,10 +124,10 @@ fn entry_out(entry: LogEntry) -> pb::Entry {
     pb::Entry { kind: kind.into(), term: entry.term.0, index: entry.index.0, data: entry.data }
 }
 
-/// From the wire. None: of a kind that does not exist.
+/// Converts a message from its wire form. Returns `None` for an unknown kind.
 #[must_use]
 pub fn message_in(message: pb::Message) -> Option<Message> {
-    // Compared as a number: what a later version added reads as the unspecified kind otherwise.
+    // Compare numbers, because a kind added by a later version would decode as unspecified.
     let (kind, _) = KINDS.into_iter().find(|(_, kind)| i32::from(*kind) == message.kind)?;
     Some(Message {
         kind,
@@ -197,12 +197,12 @@ fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
     Some(LogEntry { index: LogIndex(entry.index), term: Term(entry.term), kind, data: entry.data })
 }
 
-/// Whether a message may come from a member at the other end of a connection: everybody speaks for itself.
+/// Returns whether the message is from the connected peer and addressed to this member.
 pub(super) fn may_come_from(message: &Message, speaker: MemberId, me: MemberId) -> bool {
     message.to == me && message.from == speaker
 }
 
-/// From who has an archive.
+/// Converts a snapshot sender's frame to its wire form.
 pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
     match frame {
         ToReceiver::Begin { meta, term } => {
@@ -214,7 +214,7 @@ pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
     }
 }
 
-/// None: not of an archive, or not whole.
+/// Returns `None` if the frame is incomplete or not a snapshot frame.
 pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
     match frame {
         frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta, term }) => {
@@ -227,7 +227,7 @@ pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
     }
 }
 
-/// From who wants one.
+/// Converts a snapshot receiver's response to its wire form.
 pub(super) fn to_sender_out(answer: ToSender) -> frame::Kind {
     let (state, have) = match answer {
         ToSender::Have(have) => (State::Have, have),
@@ -240,7 +240,7 @@ pub(super) fn to_sender_out(answer: ToSender) -> frame::Kind {
     frame::Kind::ArchiveAnswer(pb::ArchiveAnswer { state: state.into(), have })
 }
 
-/// None: of a kind that does not exist.
+/// Returns `None` for an unknown state.
 pub(super) fn to_sender_in(answer: &pb::ArchiveAnswer) -> Option<ToSender> {
     Some(match State::try_from(answer.state).ok()? {
         State::Have => ToSender::Have(answer.have),

@@ -1,29 +1,28 @@
-//! How much a frame would become in memory, found out before it is decoded.
+//! Bounds a frame's decoded size before decoding it.
 //!
-//! An empty message takes two bytes of a frame and two hundred of memory, so a crafted frame of 40 MiB would become
-//! gigabytes. What members send is far from that: a message has some ten bytes at least, and an entry as many.
+//! An empty message takes two bytes on the wire and two hundred in memory, so a crafted 40 MiB frame would decode to
+//! gigabytes. Real messages and entries take at least about ten bytes each.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use super::WireError;
 
-/// Messages, entries and questions in one frame. `wire` cuts what is sent to about a mebibyte, which has at most half as
-/// many of the smallest.
+/// Maximum messages, entries and lease queries per frame. `wire` sends frames of about 1 MiB, which hold at most half
+/// this many.
 const MAX_PARTS: usize = 1 << 18;
 
-/// What the bytes at hand are an encoding of.
+/// The message type being scanned.
 #[derive(Clone, Copy)]
 enum Level {
     Frame,
     Messages,
     Message,
-    /// Questions or answers about leases.
+    /// Lease queries or responses.
     List,
 }
 
 impl Level {
-    /// Whether a field counts, and what its bytes are if there is something to be counted in them. The numbers are those
-    /// of `peer.proto`.
+    /// Returns whether a field counts, and its type if it must be scanned too. The tags are from `peer.proto`.
     fn field(self, tag: u32) -> (bool, Option<Self>) {
         match (self, tag) {
             (Self::Frame, 1) => (false, Some(Self::Messages)),
@@ -36,7 +35,7 @@ impl Level {
 }
 
 /// # Errors
-/// If there are too many parts, or the frame cannot be read.
+/// Fails if the frame is malformed or has too many parts.
 pub(super) fn within_bounds(frame: &[u8]) -> Result<(), WireError> {
     count(frame, Level::Frame, &mut 0)
 }

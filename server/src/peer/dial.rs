@@ -1,4 +1,4 @@
-//! Connections to others: what a lane of an outbox holds is written to them.
+//! Outbound peer connections. Each sends the messages of one outbox lane.
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,25 +32,24 @@ use crate::{
     types::MemberId,
 };
 
-/// First pause after a connection failed, and the longest. An election takes a second: a member that is back is dialled
-/// within that.
+/// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
 const LEAST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// A connection that lasted so long was a good one: the pause after it is the least.
+/// A connection that lasts this long resets the backoff.
 const GOOD: Duration = Duration::from_secs(5);
-/// The system's own patience with a host that does not answer is minutes.
+/// The operating system's connect timeout is several minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member to dial.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) member: MemberId,
-    /// Where it is reached now; the list changes under the hands of whoever dials.
+    /// The member's current addresses. They may change while it is being dialed.
     pub(super) urls: Rc<RefCell<Vec<String>>>,
 }
 
 impl Target {
-    /// One of its addresses, another one at each attempt.
+    /// Returns the address for this attempt, in round-robin order.
     fn url(&self, attempt: usize) -> Option<String> {
         let urls = self.urls.borrow();
         urls.get(attempt.checked_rem(urls.len())?).cloned()
@@ -83,8 +82,7 @@ impl DialError {
         crate::tls::is_certificate_alert(source)
     }
 
-    /// The host is there and says that no process has the port; or what is between hung up without a word, as proxies do
-    /// behind which nobody is.
+    /// Returns whether the connection was refused, or closed without a response as by a proxy with no backend.
     fn nobody_listens(&self) -> bool {
         match self {
             Self::Connect { source, .. } => source.kind() == ErrorKind::ConnectionRefused,
@@ -94,7 +92,7 @@ impl DialError {
     }
 }
 
-/// Keeps a connection for a lane to a member for as long as it is polled.
+/// Keeps one lane to a member connected for as long as the future is polled.
 pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
     let outbox = shell.transport.outbox(target.member);
     let mut pause = LEAST_PAUSE;
@@ -109,7 +107,7 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         if error.nobody_listens() {
             shell.transport.missed(target.member);
         }
-        // Said once until something else goes wrong: a member may be away for days.
+        // Log only when the error changes: a member may be down for days.
         let mut text = error.to_string();
         if error.is_certificate_alert() {
             // Go's wording, which runbooks search for.
@@ -128,7 +126,7 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
             said = text;
         }
         pause = if began.elapsed() > GOOD { LEAST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
-        // Members that lost each other at the same moment do not come back at the same moment.
+        // Add jitter so that members do not reconnect simultaneously.
         let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -163,7 +161,7 @@ async fn connect_and_send(
     Ok(())
 }
 
-/// A connection on which both ends have let each other in.
+/// Opens a connection and completes the handshake, in which each end admits the other.
 pub(super) async fn open(
     shell: &Shell,
     target: &Target,
@@ -177,7 +175,7 @@ pub(super) async fn open(
     Ok((reader, write))
 }
 
-/// An open lane; closed when it is dropped, whatever ended it.
+/// A guard that closes an open lane on drop.
 struct Open<'a> {
     shell: &'a Shell,
     outbox: &'a Arc<Outbox>,
@@ -190,10 +188,10 @@ impl Drop for Open<'_> {
     }
 }
 
-/// Connects to the first address of a host that answers. `local`: where from, if that matters.
+/// Connects to the first reachable address of `host`, from the source address `local` if given.
 ///
 /// # Errors
-/// The last address's; or that none is of the same version as `local`.
+/// Returns the last address's error. Also fails if no address has the IP version of `local`.
 pub async fn reach(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     let Some(local) = local else { return TcpStream::connect((host, port)).await };
     let mut failed = io::Error::new(ErrorKind::AddrNotAvailable, format!("it has no address to reach from {local}"));
@@ -230,7 +228,7 @@ pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEn
     }
 }
 
-/// Says hello and judges the answer.
+/// Sends a hello and validates the reply.
 async fn greet(
     shell: &Shell,
     target: &Target,
@@ -264,7 +262,7 @@ async fn greet(
     Ok(())
 }
 
-/// Writes what the lane holds, and pings, until that fails.
+/// Writes the lane's messages and pings until a write fails.
 async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -285,7 +283,7 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
             write.send(&out).await?;
             Stats::add(&open.outbox.traffic.sent_bytes, out.len() as u64);
             out.clear();
-            // One large message must not hold its memory for ever.
+            // Release the memory used by a large message.
             if out.capacity() > 8 * BATCH_BYTES {
                 out = BytesMut::with_capacity(BATCH_BYTES);
             }
@@ -293,7 +291,7 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
     }
 }
 
-/// Hears the pongs; ends when there was none for too long.
+/// Reads pongs, and fails if none arrives in time.
 async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
     let silence = open.shell.timing.send_silence(open.lane);
     let mut looks = tokio::time::interval(LOOK);

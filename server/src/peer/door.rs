@@ -1,11 +1,11 @@
-//! The door: connections are accepted, TLS is taken off them, and it is found out what they speak.
+//! The peer listener. Accepts connections, terminates TLS and detects the protocol.
 //!
-//! Anybody may begin a handshake, and each costs a processor the better part of a millisecond. On the thread that carries
-//! heartbeats a flood of them would delay these until another member stands for election. So the door has a thread of its
-//! own, and connections come in behind it only when somebody has said that he speaks as a member.
+//! Any host can start a TLS handshake, which costs almost a millisecond of CPU. A flood of them on the thread that
+//! sends heartbeats would trigger an election. The listener therefore has its own thread, and passes a connection to
+//! the peer thread only once it starts the peer protocol.
 //!
-//! Who has not been let in yet is a stranger. There is room for few of them, and no address takes all of it; a member needs
-//! it for milliseconds, and comes again if it found none.
+//! Connections that are not yet admitted are limited in total and per address. A member needs a slot only for
+//! milliseconds, and retries if none is free.
 
 use std::{
     io,
@@ -34,39 +34,39 @@ use crate::{
     tls,
 };
 
-/// Of [`MAX_STRANGERS`], those from one address: twenty members behind it could start at the same time.
+/// One address's share of [`MAX_STRANGERS`]. Enough for twenty members starting at once.
 const MAX_OF_ONE: usize = MAX_STRANGERS / 4;
 
-/// How long accepting rests after it failed for want of descriptors or memory: trying again at once would only spin.
+/// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
 const REST: Duration = Duration::from_millis(100);
 
-/// What a pipe to whoever serves HTTP holds each way: as much as a socket's buffer.
+/// Capacity of the pipe to the HTTP server in each direction, similar to a socket buffer.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// A socket, and who takes TLS off its connections, if there is any on them.
+/// A socket and its optional TLS acceptor.
 pub(super) type Listener = (ListenSocket, Option<Arc<tls::Server>>);
 
-/// A connection that speaks as a member does.
+/// A connection that uses the peer protocol.
 pub(super) struct Arrived {
     pub(super) wire: Wire,
-    /// Of one who was not let in yet.
+    /// The connection's slot until it is admitted.
     pub(super) stranger: Place,
 }
 
-/// Of another thread: the runtime that is to wake its readers must still be told.
+/// A stream from another thread. It must be registered with the receiving runtime.
 pub(super) enum Wire {
     Plain(std::net::TcpStream),
-    /// With what was read already.
+    /// Includes the bytes already read.
     Secure(Box<tls::Stream>, BytesMut),
 }
 
-/// Where connections go from the door.
+/// The destinations for accepted connections.
 struct Ways {
     members: mpsc::Sender<Arrived>,
     http: Arc<OnceLock<HandOver>>,
 }
 
-/// Accepts until the room stops.
+/// Accepts connections until shutdown.
 pub(super) async fn open(
     listeners: Vec<Listener>,
     members: mpsc::Sender<Arrived>,
@@ -82,7 +82,7 @@ pub(super) async fn open(
             Err(error) => tracing::error!(target: "conclave", %error, "cannot listen for members"),
         }
     }
-    // An error means that nobody is left who could ask for the end.
+    // An error means that all senders were dropped.
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
@@ -90,7 +90,7 @@ async fn accept(listener: Acceptor, tls: Option<Arc<tls::Server>>, ways: Rc<Ways
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                // One too many is closed at once.
+                // Close connections over the limit immediately.
                 let Ok(stranger) = strangers.take(from) else { continue };
                 let (ways, tls) = (Rc::clone(&ways), tls.clone());
                 tokio::task::spawn_local(async move {
@@ -146,7 +146,7 @@ impl Ways {
             return Ok(());
         }
         let Some(hand_over) = self.http.get() else { return Ok(()) };
-        // Whoever takes it counts it among their own, and closes it when it is done.
+        // The HTTP server counts the connection against its own limit and closes it.
         drop(stranger);
         let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         hand_over(Inside::Tls(theirs));
@@ -156,7 +156,7 @@ impl Ways {
     }
 
     fn arrived(&self, wire: Wire, stranger: Place) {
-        // There is room for all strangers that there can be; without a receiver the room is about to end.
+        // The channel holds all possible unadmitted connections, so this fails only at shutdown.
         let _ = self.members.try_send(Arrived { wire, stranger });
     }
 }

@@ -1,4 +1,4 @@
-//! What comes over a connection between members: hellos and frames of any bytes.
+//! Fuzzes the hellos and frames of peer connections.
 
 use bytes::{Bytes, BytesMut};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::types::{ClusterId, MemberId};
 
-/// Payloads, each behind its length in two bytes; what is left over comes as it is.
+/// Frames each payload in `input`, which has a two-byte length prefix. Remaining bytes are appended unframed.
 pub(crate) fn frames(mut input: &[u8]) {
     let mut stream = BytesMut::new();
     while let Some((length, rest)) = input.split_first_chunk()
@@ -31,7 +31,7 @@ pub(crate) fn frames(mut input: &[u8]) {
     }
 }
 
-/// What a member takes from a frame it would send as a frame that says the same.
+/// Checks that a decoded frame survives a round trip.
 fn same_again(frame: frame::Kind) {
     match frame {
         frame::Kind::Messages(messages) => {
@@ -62,7 +62,7 @@ fn same_again(frame: frame::Kind) {
     }
 }
 
-/// Both ends judge by what the other says.
+/// Validates the payload both as a hello and as a reply.
 fn greeted(payload: &[u8]) {
     let me = Me { cluster: ClusterId(1), member: MemberId(2), incarnation: 3, level: 1 };
     let payload = Bytes::copy_from_slice(payload);

@@ -1,4 +1,4 @@
-//! Who was let in: judged, and remembered on disk before anything of it counts.
+//! Peer admission. A peer is validated and recorded on disk before its messages are accepted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,10 +16,10 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// Members that may be let in though they are not in the table here: more than are ever added while one lags behind.
+/// Maximum admitted members that are not in the local table. Exceeds the number ever added while one member lags.
 const MAX_GUESTS: usize = 64;
 
-/// Judges and remembers.
+/// Validates peers and records their incarnations.
 #[derive(Debug)]
 pub struct Gate<Io: LogIo> {
     me: Me,
@@ -29,15 +29,15 @@ pub struct Gate<Io: LogIo> {
 #[derive(Debug)]
 struct Inner<Io: LogIo> {
     roster: Roster,
-    /// Where members say that they are reached. Some of them are not in the table yet: who lags behind must hear of a
-    /// leader that was added meanwhile, and answer it.
+    /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
+    /// respond to a leader that was added in the meantime.
     said: BTreeMap<MemberId, Vec<String>>,
     known: KnownPeers<Io>,
 }
 
 impl<Io: LogIo> Inner<Io> {
-    /// A member that was removed goes on voting until it is told, so only a voter tells it: who voted with it may not know of the
-    /// removal yet, and learns of it from voters alone.
+    /// Classifies a peer. A removed member keeps voting until it is notified, so only a voter may notify it: the other
+    /// voters may not know of the removal yet, and learn of it only from voters.
     fn belongs(&self, me: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
         let Roster { members, learners, removed } = &self.roster;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
@@ -49,7 +49,7 @@ impl<Io: LogIo> Inner<Io> {
     }
 }
 
-/// Proof that a member was judged and that its incarnation is on disk. Frames are read and written only with one.
+/// Proof that a member was validated and its incarnation is on disk. Required to read or write frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admitted {
     member: MemberId,
@@ -62,46 +62,47 @@ impl Admitted {
     }
 }
 
-/// Why somebody was not let in.
+/// Why a peer was not admitted.
 #[derive(Debug)]
 pub enum Closed {
     Refused {
         refusal: Refusal,
-        /// The incarnation under which it is remembered.
+        /// The peer's recorded incarnation.
         known: Option<u64>,
     },
-    /// It could not be remembered. Nothing of it may count, and nothing is lost: each try writes a file of its own.
+    /// The peer could not be recorded, so its messages must be ignored. No data is lost: each attempt writes its own
+    /// file.
     Disk(io::Error),
 }
 
-/// What a hello came to.
+/// The result of validating a hello.
 #[derive(Debug)]
 pub struct Judged {
     pub reply: pb::HelloReply,
-    /// Who is let in, for what, and where its log ends.
+    /// The admitted member, the connection's purpose and the member's last log index.
     pub met: Result<(Admitted, Purpose, LogIndex), (MemberId, Refusal)>,
-    /// It says where it is reached, and that was not known.
+    /// The peer advertised new addresses.
     pub moved: bool,
 }
 
-/// Why the answer to this end's hello makes no connection.
+/// Why the reply to this member's hello did not establish a connection.
 #[derive(Debug)]
 pub enum Unmet {
-    /// This end refuses the other.
+    /// This member rejected the peer.
     Refused(Refusal),
-    /// The other end refuses this one.
+    /// The peer rejected this member.
     RefusedUs(Refusal),
-    /// The other end says that this one was removed.
+    /// The peer reports that this member was removed.
     Removed,
-    /// The other end knows this one under another incarnation.
+    /// The peer has recorded a different incarnation for this member.
     Emptied { known: u64 },
     /// See [`Closed::Disk`].
     Disk(io::Error),
 }
 
 impl<Io: LogIo> Gate<Io> {
-    /// `roster`: who belongs to the cluster, where they are reached, and who was removed: a restart must not forget that.
-    /// `named`: who belongs to it although the table here does not have them yet.
+    /// `roster` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
+    /// members that are not in the local table yet.
     #[must_use]
     pub fn new(me: Me, roster: Roster, named: BTreeMap<MemberId, Vec<String>>, known: KnownPeers<Io>) -> Self {
         Self { me, inner: Mutex::new(Inner { roster, said: named, known }) }
@@ -111,14 +112,14 @@ impl<Io: LogIo> Gate<Io> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The table of members is another one now.
+    /// Updates the membership.
     pub fn follow(&self, roster: Roster) {
         let mut inner = self.lock();
         inner.said.retain(|member, _| !roster.removed.contains(member));
         inner.roster = roster;
     }
 
-    /// Where all others are reached, as the table and they themselves say; and where this one is.
+    /// Returns the addresses of all members, including this one, from the table and from hellos.
     #[must_use]
     pub fn addresses(&self) -> BTreeMap<MemberId, Vec<String>> {
         let inner = self.lock();
@@ -131,14 +132,14 @@ impl<Io: LogIo> Gate<Io> {
         all
     }
 
-    /// Where this member is reached.
+    /// Returns this member's peer URLs.
     #[must_use]
     pub fn my_urls(&self) -> Vec<String> {
         let inner = self.lock();
         inner.roster.members.get(&self.me.member).or(inner.said.get(&self.me.member)).cloned().unwrap_or_default()
     }
 
-    /// A member that was let in says where it is reached. True: that was not known.
+    /// Records the addresses that an admitted member advertised. Returns true if they are new.
     pub fn said(&self, admitted: Admitted, urls: Vec<String>) -> bool {
         let mut inner = self.lock();
         if urls.is_empty() || inner.roster.members.get(&admitted.member) == Some(&urls) {
@@ -152,8 +153,8 @@ impl<Io: LogIo> Gate<Io> {
         &self.me
     }
 
-    /// Lets the other end in, or says why not. `may_be_new`: it says where it is reached, so it can be answered even if
-    /// the table here does not have it yet.
+    /// Admits the peer. `may_be_new` means that it advertised an address, so it can be dialed even if it is not in the
+    /// local table yet.
     ///
     /// # Errors
     /// See [`Closed`].
@@ -169,16 +170,16 @@ impl<Io: LogIo> Gate<Io> {
         Ok(Admitted { member: other.member })
     }
 
-    /// This end's hello to a member; `last` is where its log ends.
+    /// Builds a hello for a member. `last` is the local last log index.
     #[must_use]
     pub fn hello(&self, to: MemberId, purpose: Purpose, last: LogIndex) -> pb::Hello {
         hello::hello(&self.me, to, purpose, last, self.my_urls())
     }
 
-    /// Judges a hello that came in, and says what to answer.
+    /// Validates an incoming hello and builds the reply.
     ///
     /// # Errors
-    /// See [`Closed::Disk`]: then there is no answer.
+    /// See [`Closed::Disk`]. No reply is sent in that case.
     pub fn judge(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<Judged> {
         let (greeting, purpose) = hello::read_hello(hello);
         let urls = reachable(&hello.peer_urls);
@@ -194,14 +195,14 @@ impl<Io: LogIo> Gate<Io> {
         Ok(Judged { reply: hello::reply(&self.me, last, judged, known), met, moved })
     }
 
-    /// Judges the answer to this end's hello to `target`: who is met there, and where its log ends.
+    /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.
     ///
     /// # Errors
     /// See [`Unmet`].
     pub fn hear(&self, target: MemberId, reply: &pb::HelloReply) -> Result<(Admitted, LogIndex), Unmet> {
         let (greeting, refused) = hello::read_reply(reply, self.me.member);
         let ours = greeting.cluster == self.me.cluster;
-        // Somebody else answers under this address, and what it says is not said by the member that was asked.
+        // A different member has this address; its reply must not be attributed to `target`.
         if greeting.member != target && ours {
             return Err(Unmet::Refused(Refusal::Addressee));
         }
@@ -220,35 +221,35 @@ impl<Io: LogIo> Gate<Io> {
     }
 }
 
-/// Addresses that a member may say it has; no member has more than a few.
+/// Maximum addresses accepted from a hello. Members have only a few.
 const MAX_URLS: usize = 8;
 
-/// What can be dialled of what a hello says.
+/// Returns the advertised URLs that can be dialed.
 fn reachable(urls: &[String]) -> Vec<String> {
     let is_url = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.check_reachable().is_ok());
     urls.iter().filter(is_url).take(MAX_URLS).cloned().collect()
 }
 
-/// What the other members said to this one's folder.
+/// Whether the other members have accepted this member's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Greeted {
-    /// These have not answered yet.
+    /// These members have not replied yet.
     Waiting(BTreeSet<MemberId>),
-    /// All have, and none knew another incarnation.
+    /// All have replied, and none has recorded a different incarnation.
     All,
-    /// One knows this member under another incarnation: its disk was emptied or exchanged, and what it promised before is
-    /// forgotten.
+    /// A peer has recorded a different incarnation: this member's disk was wiped or replaced, so its earlier promises
+    /// are lost.
     Emptied { by: MemberId, known: u64 },
-    /// One says that this member was removed. That is never taken back.
+    /// A peer reports that this member was removed. This is permanent.
     Removed { by: MemberId },
 }
 
-/// Gathers the answers. Pure, so that the simulator can hold members to it too.
+/// Collects handshake replies. Does no I/O, so the simulator can use it too.
 #[derive(Clone, Debug)]
 pub struct Greetings(Greeted);
 
 impl Greetings {
-    /// `others`: whose answer is needed.
+    /// `others` are the members that must reply.
     #[must_use]
     pub fn new(others: BTreeSet<MemberId>) -> Self {
         Self(if others.is_empty() { Greeted::All } else { Greeted::Waiting(others) })
@@ -259,7 +260,7 @@ impl Greetings {
         &self.0
     }
 
-    /// A member let this one in. It counts for ever: it has written down who it let in.
+    /// Records that a peer admitted this member. This stays valid, because the peer has persisted the incarnation.
     pub fn accepted(&mut self, by: MemberId) {
         if let Greeted::Waiting(others) = &mut self.0 {
             others.remove(&by);
@@ -269,14 +270,14 @@ impl Greetings {
         }
     }
 
-    /// A member knows this one under another incarnation. Nothing that is said later mends that.
+    /// Records that a peer knows a different incarnation of this member. Later replies cannot undo this.
     pub fn emptied(&mut self, by: MemberId, known: u64) {
         if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
             self.0 = Greeted::Emptied { by, known };
         }
     }
 
-    /// A member says that this one was removed.
+    /// Records that a peer reported this member as removed.
     pub fn removed(&mut self, by: MemberId) {
         if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
             self.0 = Greeted::Removed { by };

@@ -1,4 +1,4 @@
-//! Who is at the other end, and whether to talk to them: one pure function for both ends.
+//! The peer handshake. Both ends validate each other with the same pure function.
 
 use conclave_proto::conclave::peer::v1 as pb;
 
@@ -9,17 +9,17 @@ use crate::{
 
 pub(super) use crate::node::PEER_PROTOCOL as PROTOCOL;
 
-/// What a connection carries.
+/// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     Control,
     Append,
     Archive,
-    /// A newcomer's question.
+    /// A new member's join request.
     Join,
 }
 
-/// This end.
+/// The local member's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Me {
     pub cluster: ClusterId,
@@ -28,42 +28,42 @@ pub struct Me {
     pub level: u32,
 }
 
-/// What the other end says of itself. Made from a hello or from the answer to one.
+/// The peer's claimed identity, from a hello or a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Greeting {
     pub protocol: u32,
     pub cluster: ClusterId,
     pub member: MemberId,
     pub incarnation: u64,
-    /// Whom it wants to talk to.
+    /// The intended recipient.
     pub to: MemberId,
     pub level: u32,
     pub last: LogIndex,
 }
 
-/// Why an end will not talk to the other.
+/// Why a peer is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
     Protocol,
     Cluster,
     Addressee,
-    /// It says that it is the member that judges.
+    /// The peer claims the local member's ID.
     Itself,
     Stranger,
-    /// It is known, and under another incarnation: its folder is not the one it had.
+    /// The peer's incarnation differs from the recorded one: its data directory was replaced.
     Incarnation,
     Malformed,
-    /// It was a member, and its id never comes back.
+    /// The peer was removed. Member IDs are never reused.
     Removed,
 }
 
-/// What the other end is to the cluster, as far as is known here.
+/// The peer's membership status, as known locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Belongs {
     Now,
-    /// Not any more.
+    /// The peer was removed.
     Once,
-    /// It may have been added, and this end not know it yet.
+    /// The peer is unknown, but may have been added recently.
     Unknown,
 }
 
@@ -79,7 +79,7 @@ impl Refusal {
         (Self::Removed, pb::Refusal::Removed),
     ];
 
-    /// For the log: what the refused end should look at.
+    /// Describes the rejection for the log.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -97,13 +97,13 @@ impl Refusal {
     }
 }
 
-/// Whether to talk to the other end. `known`: the incarnation under which it is remembered, if it is.
+/// Validates the peer. `known` is its recorded incarnation, if any.
 ///
-/// The order is that of how much a mismatch explains: whoever speaks another protocol may mean anything by the rest, and
-/// whoever is of another cluster is no stranger but lost.
+/// The most informative checks come first: a different protocol makes the other fields meaningless, and a different
+/// cluster explains an unknown member ID.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason for rejection.
 pub fn judge(me: &Me, other: &Greeting, belongs: Belongs, known: Option<u64>) -> Result<(), Refusal> {
     if other.protocol != PROTOCOL {
         return Err(Refusal::Protocol);
@@ -122,7 +122,7 @@ pub fn judge(me: &Me, other: &Greeting, belongs: Belongs, known: Option<u64>) ->
         Belongs::Once => return Err(Refusal::Removed),
         Belongs::Unknown => return Err(Refusal::Stranger),
     }
-    // 0 is what a field says that was left out, and no folder's number; the draw is one of 2^64.
+    // 0 means that the field was omitted. Real incarnations are drawn from 2^64 values.
     if other.incarnation == 0 || other.level == 0 {
         return Err(Refusal::Malformed);
     }
@@ -134,7 +134,7 @@ pub fn judge(me: &Me, other: &Greeting, belongs: Belongs, known: Option<u64>) ->
     }
 }
 
-/// The hello of this end.
+/// Builds this member's hello.
 pub(super) fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, peer_urls: Vec<String>) -> pb::Hello {
     pb::Hello {
         protocol: PROTOCOL,
@@ -156,7 +156,7 @@ pub(super) fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, pee
     }
 }
 
-/// What a hello says; the purpose is none if it is not one that exists.
+/// Parses a hello. The purpose is `None` if unknown.
 pub(super) fn read_hello(hello: &pb::Hello) -> (Greeting, Option<Purpose>) {
     let purpose = match hello.purpose() {
         pb::Purpose::Unspecified => None,
@@ -177,7 +177,7 @@ pub(super) fn read_hello(hello: &pb::Hello) -> (Greeting, Option<Purpose>) {
     (greeting, purpose)
 }
 
-/// The answer of this end. `known`: the incarnation under which the caller is remembered.
+/// Builds this member's reply. `known` is the peer's recorded incarnation.
 pub(super) fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known: Option<u64>) -> pb::HelloReply {
     let refusal = match judged {
         Ok(()) => pb::Refusal::None,
@@ -198,10 +198,10 @@ pub(super) fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known:
     }
 }
 
-/// What an answer says: who answered, and why we were refused, if we were.
+/// Parses a reply into the peer's identity and its reason for rejecting this member, if any.
 pub(super) fn read_reply(reply: &pb::HelloReply, me: MemberId) -> (Greeting, Option<Refusal>) {
     let refused = match reply.refusal() {
-        // A number of a later version means a refusal too: it is not the one that means "accepted".
+        // Only 0 means accepted. An unknown value from a later version is a rejection.
         pb::Refusal::None if reply.refusal == 0 => None,
         other => Some(
             Refusal::ALL.into_iter().find(|(_, theirs)| *theirs == other).map_or(Refusal::Malformed, |(mine, _)| mine),

@@ -1,4 +1,4 @@
-//! A newcomer's question and its answer: one connection, one hello each way.
+//! A new member's join request and its response: one connection, one hello each way.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use crate::{
     types::{ClusterId, MemberId},
 };
 
-/// The answering member waits for a leader as long as for any request; a little more is for the way.
+/// The responder's usual wait for a leader, plus a margin for the network.
 const ANSWER_TIMEOUT: Duration = GREET_TIMEOUT.saturating_add(Duration::from_secs(2));
 
-/// Asks the member at one address.
+/// Sends a join request to the member at `url`.
 ///
 /// # Errors
-/// Says why there is no answer.
+/// Returns the reason why no response was obtained.
 pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, JoinAnswer), String> {
     let asking = async {
         let (read, mut write) = dial::connect(tls, url).await?;
@@ -55,7 +55,7 @@ pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, J
     Ok((greeting.cluster, answer))
 }
 
-/// None: it asks for half a claim, or without an address.
+/// Returns `None` if the request has an incomplete claim or no address.
 pub(super) fn ask_in(ask: pb::JoinAsk) -> Option<JoinAsk> {
     let pb::JoinAsk { peer_urls, member, incarnation } = ask;
     let claim = match (member, incarnation) {
@@ -90,7 +90,7 @@ pub(super) fn answer_out(answer: JoinAnswer) -> pb::JoinAnswer {
     }
 }
 
-/// A state of a later version is one in which this version learns nothing.
+/// Treats an unknown state from a later version as `Unavailable`.
 pub(super) fn answer_in(answer: pb::JoinAnswer) -> JoinAnswer {
     use pb::join_answer::State;
     let state = State::try_from(answer.state).unwrap_or(State::Unavailable);

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use super::dial::reach;
 use crate::config::Endpoint;
 
-/// Finds dead connections that have nothing to say even when this process is stopped; our pings find the others.
+/// Detects dead idle connections even while this process is suspended. Pings detect the rest.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A bound, non-blocking peer listener.

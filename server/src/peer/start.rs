@@ -1,4 +1,4 @@
-//! The thread and the runtime of it all, and what its tasks share.
+//! Starts the peer threads and runtimes, and holds the state that their tasks share.
 
 use std::{
     cell::RefCell,
@@ -32,23 +32,22 @@ use crate::{
     types::MemberId,
 };
 
-/// How long the two ends of a new connection may take to agree.
+/// Handshake timeout.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same where the answer may need the cluster's: a newcomer's question waits for a leader as long as any request.
+/// Timeout for a handshake that may be a join request, which waits for a leader like any other request.
 pub(super) const GREET_TIMEOUT: Duration = Duration::from_secs(12);
-/// How often a connection pings and looks whether something was heard: several times within the shortest silence that is
-/// taken for a dead connection.
+/// Interval between pings and idle checks. Several fit in the shortest idle timeout.
 pub(super) const LOOK: Duration = Duration::from_millis(250);
-/// Shortest silence that is taken for one, whatever the election timeout: a busy machine is silent for as long.
+/// Minimum idle timeout, regardless of the election timeout. A busy machine can stall this long.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
 
-/// Times that depend on the configuration.
+/// Configurable timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     pub election: Duration,
-    /// How long nothing may come in before a connection is closed (`--raft-read-timeout`).
+    /// How long a connection may receive nothing before it is closed (`--raft-read-timeout`).
     pub read: Duration,
-    /// How long nothing that was sent may show that it arrived (`--raft-write-timeout`).
+    /// How long sent data may go unacknowledged (`--raft-write-timeout`).
     pub write: Duration,
 }
 
@@ -57,8 +56,8 @@ impl Timing {
         self.read
     }
 
-    /// On the control lane raft has given up on the member after two election timeouts. When the network comes back, a
-    /// new connection is quicker than one whose retransmissions have slowed down.
+    /// Returns a lane's idle timeout. The control lane uses two election timeouts, after which Raft has given up on the
+    /// member. A new connection then recovers faster than one whose retransmissions have backed off.
     pub(super) fn send_silence(&self, lane: Lane) -> Duration {
         match lane {
             Lane::Control => (2 * self.election).max(LEAST_SILENCE).min(self.write),
@@ -67,32 +66,32 @@ impl Timing {
     }
 }
 
-/// What the room is made of.
+/// Configuration of the peer transport.
 pub struct PeersConfig {
     pub me: Me,
-    /// The members, and where they are reached; whether this one is among them does not matter.
+    /// The members and their addresses. May include this member.
     pub members: BTreeMap<MemberId, Vec<String>>,
-    /// Members that are not in the table yet, as the cluster named them to a newcomer.
+    /// Members from the join response that are not in the local table yet.
     pub named: BTreeMap<MemberId, Vec<String>>,
     pub timing: Timing,
-    /// For members whose URLs say https.
+    /// Used for `https` peer URLs.
     pub tls: Arc<tls::Dialer>,
 }
 
-/// A connection that speaks HTTP.
+/// An HTTP connection on the peer port.
 #[derive(Debug)]
 pub enum Inside {
     Plain(TcpStream),
-    /// TLS stays here, and what is inside is passed on.
+    /// The decrypted stream; the listener terminates TLS.
     Tls(DuplexStream),
 }
 
-/// Takes a connection that speaks HTTP.
+/// A handler for HTTP connections.
 pub(super) type HandOver = Box<dyn Fn(Inside) + Send + Sync>;
-/// Answers a newcomer.
+/// A handler for join requests.
 pub(super) type Newcomers = Box<dyn Fn(JoinAsk) -> Pin<Box<dyn Future<Output = JoinAnswer> + Send>> + Send + Sync>;
 
-/// What the tasks of the thread share.
+/// State shared by the tasks of the peer thread.
 pub(super) struct Shell {
     pub(super) gate: Gate<RealIo>,
     pub(super) transport: Transport,
@@ -100,12 +99,12 @@ pub(super) struct Shell {
     pub(super) tls: Arc<tls::Dialer>,
     pub(super) newcomers: Arc<OnceLock<Newcomers>>,
     pub(super) turns: Turns,
-    /// Somebody said where it is reached, and that was not known.
+    /// Notified when a peer advertises new addresses.
     pub(super) moved: Notify,
     greetings: RefCell<Greetings>,
     greeted: watch::Sender<Greeted>,
     dialled: RefCell<BTreeMap<MemberId, Dialled>>,
-    /// What was last said about members that were refused, so that each thing is said once.
+    /// The last rejection logged for each member, to suppress repeats.
     said: RefCell<BTreeMap<MemberId, Refusal>>,
 }
 
@@ -116,23 +115,23 @@ struct Dialled {
     lanes: Vec<TaskHandle<()>>,
 }
 
-/// Members that may be remembered as refused: an id is whatever a stranger says.
+/// Maximum rejected members tracked. Unauthenticated peers can claim any ID.
 const MAX_SAID: usize = 64;
 
 impl Shell {
-    /// A member let this one in.
+    /// Records that a peer admitted this member.
     pub(super) fn accepted(&self, by: MemberId) {
         self.greetings.borrow_mut().accepted(by);
         self.tell();
     }
 
-    /// A member knows this one under another incarnation.
+    /// Records that a peer knows a different incarnation of this member.
     pub(super) fn emptied(&self, by: MemberId, known: u64) {
         self.greetings.borrow_mut().emptied(by, known);
         self.tell();
     }
 
-    /// A member says that this one was removed.
+    /// Records that a peer reported this member as removed.
     pub(super) fn removed(&self, by: MemberId) {
         self.greetings.borrow_mut().removed(by);
         self.tell();
@@ -147,7 +146,7 @@ impl Shell {
         });
     }
 
-    /// Lets the dialers of a member try at once.
+    /// Makes a member's dialers retry immediately.
     pub(super) fn kick(&self, member: MemberId) {
         if let Some(dialled) = self.dialled.borrow().get(&member) {
             dialled.kicks.iter().for_each(Notify::notify_waiters);
@@ -162,12 +161,12 @@ impl Shell {
         }
     }
 
-    /// Where a member is reached, if it is one.
+    /// Returns a member's dial target, or `None` if it is unknown.
     pub(super) fn target(&self, member: MemberId) -> Option<Target> {
         self.dialled.borrow().get(&member).map(|dialled| dialled.target.clone())
     }
 
-    /// Dials exactly those who are members now.
+    /// Starts and stops dialers to match the current membership.
     fn follow(self: &Rc<Self>) {
         let mut wanted = self.gate.addresses();
         wanted.remove(&self.gate.me().member);
@@ -175,7 +174,7 @@ impl Shell {
         let all_gone: Vec<_> = dialled.keys().copied().filter(|member| !wanted.contains_key(member)).collect();
         for gone in all_gone {
             let lanes = dialled.remove(&gone).map_or_else(Vec::new, |dialled| dialled.lanes);
-            // Aborting drops a connection where it stands, which closes its lane.
+            // Aborting the task drops its connection, which closes its lane.
             lanes.iter().for_each(TaskHandle::abort);
             self.transport.forget(gone);
             self.turns.end(gone);
@@ -204,11 +203,11 @@ impl Shell {
     }
 }
 
-/// One connection of each purpose for each member: the newest.
+/// Keeps only the newest connection per member and purpose.
 #[derive(Default)]
 pub(super) struct Turns(RefCell<BTreeMap<(MemberId, Purpose), Rc<Notify>>>);
 
-/// A connection's turn; over when a newer one takes it.
+/// A connection's slot, held until a newer connection replaces it.
 pub(super) struct Turn(Rc<Notify>);
 
 impl Turns {
@@ -237,7 +236,7 @@ impl Turn {
     }
 }
 
-/// The running room.
+/// The running peer transport.
 pub struct Peers {
     member: MemberId,
     threads: [JoinHandle<()>; 2],
@@ -248,10 +247,10 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Begins to listen and to dial. A listener may have somebody who takes TLS off its connections.
+    /// Starts listening and dialing. Each listener may have a TLS acceptor.
     ///
     /// # Errors
-    /// If the thread, its runtime or its listeners cannot be made.
+    /// Fails if a thread or runtime cannot be created.
     pub fn start(
         config: PeersConfig,
         listeners: Vec<Listener>,
@@ -263,7 +262,7 @@ impl Peers {
         let me = config.me.member;
         let others: BTreeSet<_> = config.members.keys().copied().filter(|member| *member != me).collect();
         let greetings = Greetings::new(others);
-        // Before anything runs that may change it, so that no change is missed.
+        // Subscribe before anything can change the membership, so that no change is missed.
         let mut roster = transport.roster();
         let begin_with = Roster { members: config.members, ..roster.borrow_and_update().clone() };
         let (greeted, watching) = watch::channel(greetings.state().clone());
@@ -297,7 +296,7 @@ impl Peers {
                 shell.follow();
                 loop {
                     tokio::select! {
-                        // An error means that nobody is left who could ask for the end.
+                        // An error means that all senders were dropped.
                         _ = stopped.wait_for(|stop| *stop) => break,
                         Ok(()) = roster.changed() => {
                             shell.gate.follow(roster.borrow_and_update().clone());
@@ -311,34 +310,34 @@ impl Peers {
         Ok(Self { member: me, threads: [door, thread], stop, greeted: watching, http, newcomers })
     }
 
-    /// Whose room it is.
+    /// Returns the local member's ID.
     #[must_use]
     pub fn member(&self) -> MemberId {
         self.member
     }
 
-    /// What the other members said to this one's folder, and each change of it.
+    /// Subscribes to whether the other members have accepted this member's data directory.
     #[must_use]
     pub fn greeted(&self) -> watch::Receiver<Greeted> {
         self.greeted.clone()
     }
 
-    /// Who serves the connections on the peer port that speak HTTP. Before this is said, they are closed.
+    /// Sets the handler for HTTP connections on the peer port. Until then, they are closed.
     pub fn serve_http(&self, hand_over: impl Fn(Inside) + Send + Sync + 'static) {
-        // The second time is nobody's.
+        // Later calls are ignored.
         let _ = self.http.set(Box::new(hand_over));
     }
 
-    /// Who answers newcomers. Before this is said, they are told that nobody can.
+    /// Sets the handler for join requests. Until then, they get `Unavailable`.
     pub fn serve_newcomers<Answer>(&self, answer: impl Fn(JoinAsk) -> Answer + Send + Sync + 'static)
     where
         Answer: Future<Output = JoinAnswer> + Send + 'static,
     {
-        // The second time is nobody's.
+        // Later calls are ignored.
         let _ = self.newcomers.set(Box::new(move |ask| Box::pin(answer(ask))));
     }
 
-    /// Closes everything. What waits in outboxes is lost.
+    /// Closes all connections and drops queued messages.
     pub fn stop(self) {
         self.stop.send_replace(true);
         for thread in self.threads {

@@ -1,4 +1,4 @@
-//! The two ends of a connection, with TLS on it or without.
+//! The read and write halves of a plain or TLS connection.
 
 use std::{
     io,
@@ -37,7 +37,7 @@ pub(super) fn secure(stream: tls::Stream) -> (ReadEnd, WriteEnd) {
     (ReadEnd::Tls(read), WriteEnd::Tls(write))
 }
 
-/// Takes a socket over from another thread: from now on this one's runtime wakes who waits for it.
+/// Registers a socket from another thread with the current runtime.
 pub(super) fn adopt(socket: &mut TcpStream) -> io::Result<()> {
     let same = std::net::TcpStream::from(socket.as_fd().try_clone_to_owned()?);
     *socket = TcpStream::from_std(same)?;
@@ -54,7 +54,7 @@ impl AsyncRead for ReadEnd {
 }
 
 impl WriteEnd {
-    /// Writes all of it. TLS keeps what the socket had no room for, so it is told to let go of it.
+    /// Writes all bytes, and flushes any that TLS has buffered.
     pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Plain(write) => write.write_all(bytes).await,
@@ -65,12 +65,12 @@ impl WriteEnd {
         }
     }
 
-    /// Writes what there is room for now, and waits for nothing.
+    /// Writes as much as possible without waiting.
     pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(write) => write.try_write(bytes),
             Self::Tls(write) => {
-                // Nobody is to be woken: whoever calls this comes again with the next answer, which takes the rest along.
+                // No wakeup is needed: the next write sends any buffered bytes.
                 let mut cx = Context::from_waker(Waker::noop());
                 match Pin::new(&mut *write).poll_write(&mut cx, bytes) {
                     Poll::Ready(written) => written,

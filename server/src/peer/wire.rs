@@ -1,12 +1,13 @@
-//! Frames: what stands between the bytes of a connection and messages.
+//! Framing for peer connections.
 //!
 //! ```text
 //! connection: 8 bytes magic, then frames
 //! frame:      u32 length of the payload, u32 CRC-32C of the payload (both little-endian), payload
 //! payload:    Hello or HelloReply in the first frame of each direction, then Frame (conclave.peer.v1)
 //! ```
-//! What does not fit ends the connection. TCP's own checksum misses one damaged segment in some ten thousands, and what is
-//! let through here becomes part of a log.
+//!
+//! An invalid frame closes the connection. The CRC is needed because TCP's checksum misses one in tens of thousands of
+//! damaged segments, and accepted data enters the Raft log.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
@@ -16,22 +17,21 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::{convert, count};
 use crate::node::{Message, MessageKind};
 
-/// First bytes of a connection between members. No HTTP request begins with the first of them.
+/// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
 const HEAD: usize = 8;
 /// Largest payload: the largest entry, and the messages that may share its frame.
 pub const MAX_FRAME: usize = crate::types::MAX_ENTRY_BYTES + (8 << 20);
-/// Largest hello. Its fields take less than 100 bytes; the rest is for addresses, of which an answer to a newcomer has
-/// those of all members.
+/// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
 const MAX_HELLO: usize = 64 << 10;
-/// Set aside for reading at once. A claimed length gets no more memory than this before its bytes come.
+/// Bytes reserved per read. A declared length allocates no more than this until its data arrives.
 const READ_BYTES: usize = 64 << 10;
-/// Entries of one forwarded message: what a leader takes in one step may come in several, and a frame holds one at least.
+/// Size at which appends and frames are split. A frame holds at least one message.
 const SPLIT_BYTES: usize = 1 << 20;
-/// What an entry takes beside its data, so that empty ones are counted too.
+/// Overhead per entry, so that empty entries count too.
 const ENTRY_BYTES: usize = 16;
 
-/// What ends a connection.
+/// An error that closes a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     #[error("{0}")]
@@ -50,7 +50,7 @@ pub enum WireError {
     Silence,
 }
 
-/// Cuts frames out of what is read.
+/// Splits a byte stream into frames.
 pub(super) struct Reader<R> {
     from: R,
     buffer: BytesMut,
@@ -62,17 +62,17 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Self::begun(from, BytesMut::new())
     }
 
-    /// Where something was read already.
+    /// Creates a reader with bytes that were already read.
     pub(super) fn begun(from: R, buffer: BytesMut) -> Self {
         Self { from, received: buffer.len() as u64, buffer }
     }
 
-    /// Bytes that came in since this was asked last.
+    /// Returns the number of bytes received since the last call.
     pub(super) fn received(&mut self) -> u64 {
         std::mem::take(&mut self.received)
     }
 
-    /// The next frame's payload. May be dropped while it waits.
+    /// Reads the next frame's payload. Cancel safe.
     pub(super) async fn payload(&mut self, max: usize) -> Result<Bytes, WireError> {
         loop {
             if let Some(payload) = self.whole(max)? {
@@ -82,7 +82,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// A payload that was read already, if there is one.
+    /// Returns the next payload if it is fully buffered.
     pub(super) fn whole(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
         if self.buffer.len() < HEAD {
             return Ok(None);
@@ -96,8 +96,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Ok(None);
         }
         self.buffer.advance(HEAD);
-        // Entries of the log are parts of their payload, and live long. A small one would keep all of the buffer with it,
-        // and every read would need a new one.
+        // Copy small payloads. Long-lived log entries share their payload's memory, so they would pin the entire buffer
+        // and force a new one for every read.
         let payload = if len < READ_BYTES {
             let copy = Bytes::copy_from_slice(&self.buffer[..len]);
             self.buffer.advance(len);
@@ -112,7 +112,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     async fn more(&mut self) -> Result<(), WireError> {
-        // Grows with what has come, not with what was claimed.
+        // Grow with the bytes received, not with the declared length.
         let room = READ_BYTES.max(self.buffer.len());
         self.buffer.reserve(room);
         match self.from.read_buf(&mut self.buffer).await? {
@@ -144,7 +144,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         kind(payload)
     }
 
-    /// As [`Reader::frame`], if it was read already.
+    /// Like [`Reader::frame`], but returns only a buffered frame.
     pub(super) fn ready_frame(&mut self) -> Result<Option<frame::Kind>, WireError> {
         self.whole(MAX_FRAME)?.map(kind).transpose()
     }
@@ -189,9 +189,10 @@ pub(super) fn put_messages(out: &mut BytesMut, messages: &mut Vec<Message>) {
     }
 }
 
-/// An append with many entries as several with fewer: raft does not bound the appends that it joins for a follower that
-/// is far behind. One that is cut is two appends, the second of which follows on the last entry of the first. Messages
-/// with proposals are never cut: each has a number under which its leader takes it once, and is bounded where it is made.
+/// Splits a large append into contiguous smaller ones, because Raft does not bound the appends that it batches for a
+/// lagging follower.
+///
+/// Proposal messages are never split: the leader deduplicates them by number, and they are bounded when created.
 fn split(message: Message) -> impl Iterator<Item = Message> {
     let mut rest = Some(message);
     std::iter::from_fn(move || {

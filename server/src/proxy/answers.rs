@@ -1,8 +1,8 @@
-//! Answers that may be old, remembered for a moment.
+//! A short-lived cache for serializable reads.
 //!
-//! A serializable read asks for what some member has, which may trail; an answer that is given again within [`FRESH`]
-//! trails no more than a follower might. Nobody is taken back in time: what a connection has seen is never older than what
-//! it saw before ([`Seen`]), and what was written through this proxy is seen by all who ask it afterwards.
+//! A serializable read may be stale, and a response reused within [`FRESH`] lags no more than a follower might. A
+//! cached response is not used if it is older than the connection's [`Seen`] revision, or than an overlapping write
+//! through this proxy.
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,19 +15,19 @@ use quick_cache::{Weighter, unsync::Cache};
 
 use super::{calls::Seen, who::Who};
 
-/// As long as a follower may trail without being noticed.
+/// Cache lifetime: as long as a follower may lag unnoticed.
 const FRESH: Duration = Duration::from_millis(500);
-/// etcd's proxy remembers as many.
+/// The cache size of etcd's proxy.
 const ENTRIES: usize = 2_048;
 const BYTES: u64 = 64 << 20;
 
-/// Writes that are remembered as long as answers are good. When there are more, all keys count as written.
+/// Maximum writes tracked within the cache lifetime. Beyond this, all keys count as written.
 const WRITES: usize = 1_024;
 
-/// Who asked, and the request as if it had been serializable.
+/// The caller, and the request with `serializable` set.
 type Key = (Who, Bytes);
 
-/// From a key up to an end, as requests have them: an empty end is that of the key alone.
+/// A key range as in requests. An empty end means a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Range(pub(super) Bytes, pub(super) Bytes);
 
@@ -64,7 +64,7 @@ struct Size;
 
 impl Weighter<Key, Answer> for Size {
     fn weight(&self, key: &Key, answer: &Answer) -> u64 {
-        /// Of an entry without its bytes.
+        /// Size of an entry, excluding its data.
         const OVERHEAD: usize = 512;
         (key.1.len() + answer.message.len() + OVERHEAD) as u64
     }
@@ -102,7 +102,7 @@ impl Answers {
         self.cache.borrow_mut().insert(key, Answer { range, message, revision, at: Instant::now() });
     }
 
-    /// Something was written, or may have been: then at a revision that nobody knows.
+    /// Records a write. `revision` is `None` if the outcome is unknown.
     pub(super) fn written(&self, ranges: Vec<Range>, revision: Option<i64>) {
         let mut writes = self.writes.borrow_mut();
         let (at, revision) = (Instant::now(), revision.unwrap_or(i64::MAX));

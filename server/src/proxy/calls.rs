@@ -1,4 +1,4 @@
-//! What becomes of a call.
+//! Dispatches the proxy's gRPC calls.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -22,23 +22,23 @@ use crate::{
     error::Code,
 };
 
-/// How the proxy behaves.
+/// Proxy settings.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// What stands in front of all keys of its clients.
+    /// The prefix added to all client keys.
     pub namespace: String,
-    /// Largest messages, from clients and from members.
+    /// Maximum sizes of messages from clients and from members.
     pub max_send_bytes: usize,
     pub max_receive_bytes: usize,
-    /// Where its clients reach it, as members are listed; empty: the members themselves are.
+    /// The proxy's address in the member list. If empty, the real members are listed.
     pub advertised: String,
-    /// The prefix under which proxies of a cluster find each other, and how long one that is gone is still there, in seconds.
+    /// The key prefix under which proxies register, and the registration TTL in seconds.
     pub registry: Option<(String, i64)>,
-    /// No connection is told what is older than what it was told before.
+    /// Never send a connection an older revision than it has seen.
     pub ordered: bool,
 }
 
-/// What a connection has seen.
+/// The highest revision that a connection has seen.
 #[derive(Clone, Debug, Default)]
 pub struct Seen(Rc<Cell<i64>>);
 
@@ -52,7 +52,7 @@ impl Seen {
     }
 }
 
-/// The header that every answer about keys begins with.
+/// Decodes only the header of a KV response.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Headed {
     #[prost(message, optional, tag = "1")]
@@ -63,7 +63,7 @@ fn revision_of(message: &Bytes) -> i64 {
     Headed::decode(message.clone()).ok().and_then(|headed| headed.header).map_or(0, |header| header.revision)
 }
 
-/// A proxy; all of it belongs to one thread.
+/// A single-threaded gRPC proxy.
 pub struct Proxy {
     pub(super) options: Options,
     pub(super) upstream: Rc<Upstream>,
@@ -83,7 +83,7 @@ const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 
 impl Proxy {
-    /// To be made, and used, within a `LocalSet`.
+    /// The proxy must be created and used within a `LocalSet`.
     #[must_use]
     pub fn new(upstream: Upstream, options: Options) -> Rc<Self> {
         let upstream = Rc::new(upstream);
@@ -95,12 +95,12 @@ impl Proxy {
         Rc::new(Self { options, upstream, namespace, answers, feeds, renewals, registry })
     }
 
-    /// Ends what would go on for ever.
+    /// Ends watch streams, which would otherwise stay open forever.
     pub fn stop(&self) {
         self.feeds.stop();
     }
 
-    /// Answers a call over gRPC. `seen`: of its connection.
+    /// Handles a gRPC call. `seen` belongs to its connection.
     pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: Seen) -> Response<Body> {
         let path = request.uri().path();
         let by_keys = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
@@ -134,7 +134,7 @@ impl Proxy {
         self.pass(request).await
     }
 
-    /// As it is, both ways.
+    /// Forwards the request and response unchanged.
     async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         match self.upstream.send(parts.uri.path(), &parts.headers, Outward::Passed(body)).await {
@@ -180,7 +180,7 @@ impl Proxy {
             return Ok(answer);
         }
         let mut reply = self.ask(RANGE, headers, message.clone()).await?;
-        // Members take turns, so another one is asked each time.
+        // Members are chosen round-robin, so each retry goes to another one.
         for _ in 1..self.upstream.count() {
             if !self.options.ordered || !serializable || revision_of(&reply) >= seen.revision() {
                 break;
@@ -197,7 +197,7 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// A request as members are to see it.
+    /// Adds the namespace to a request.
     fn inward(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
         if self.namespace.is_none() {
             return Ok(message);
@@ -212,7 +212,7 @@ impl Proxy {
         })
     }
 
-    /// An answer as clients are to see it.
+    /// Strips the namespace from a response.
     fn outward(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
         if self.namespace.is_none() {
             return Ok(message);
@@ -233,7 +233,7 @@ impl Proxy {
     }
 }
 
-/// Which keys a call may write.
+/// Returns the key ranges that a call may write.
 fn written(path: &str, message: &Bytes) -> Result<Vec<Range>, Status> {
     let mut ranges = Vec::new();
     match path {
@@ -259,7 +259,7 @@ fn written_by(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
     }
 }
 
-/// The message, changed.
+/// Decodes, modifies and re-encodes a message.
 fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
     let mut decoded: M = api::decode(message)?;
     change(&mut decoded);

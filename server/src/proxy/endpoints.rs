@@ -1,4 +1,4 @@
-//! Where members are reached, and which of them to try first.
+//! Member addresses and the order in which to try them.
 
 use std::{
     cell::Cell,
@@ -7,12 +7,12 @@ use std::{
 
 use crate::config::Url;
 
-/// Takes turns. One that could not be reached comes last for a while, and is still tried when the others fail too.
+/// Round-robin endpoints. An unreachable endpoint is tried last for a while.
 #[derive(Debug)]
 pub struct Endpoints {
     all: Vec<Endpoint>,
     turn: Cell<usize>,
-    /// How long one that failed is passed over.
+    /// How long a failed endpoint is tried last.
     rest: Duration,
 }
 
@@ -35,7 +35,7 @@ impl Endpoints {
         self.all.len()
     }
 
-    /// Numbers of all, in the order in which to try them.
+    /// Returns all endpoint indexes in the order in which to try them.
     pub(super) fn order(&self) -> Vec<usize> {
         let first = self.turn.replace(self.turn.get().wrapping_add(1));
         let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
@@ -57,7 +57,7 @@ impl Endpoints {
         }
     }
 
-    /// It failed at this moment or later.
+    /// Returns whether the endpoint failed at or after `moment`.
     pub(super) fn failed_since(&self, number: usize, moment: Instant) -> bool {
         self.all[number].failed.get().is_some_and(|at| at >= moment)
     }

@@ -1,12 +1,12 @@
-//! What members tell the proxy's watchers, and who of its clients is told.
+//! Coalesces client watchers onto upstream watchers.
 //!
-//! A *feed* is one watcher at a member. Each watcher of a client begins with a feed of its own, under its caller's name, so
-//! that a member judges who may watch, and says from which revision on. Once the feed is synced its watchers join the
-//! *main* feed of the same range, if that one has not told anything yet that they still have to be told; the first synced
-//! feed of a range is the main one. So at rest there is one watcher for a range, however many clients watch it.
+//! A *feed* is one watcher on a member. Each client watcher starts with its own feed, using its caller's credentials,
+//! so that the member authorizes it and sets its start revision. The first synced feed of a range becomes the *main*
+//! feed. Watchers of other synced feeds join it, unless it has already passed revisions that they still need. In steady
+//! state, each range therefore has one upstream watcher.
 //!
-//! A member that goes is followed by another one: a feed goes on behind the last revision that it told. Every now and then
-//! it asks how far that is, so that a compaction in a quiet range does not end it.
+//! If a member fails, the feed resumes on another after its last delivered revision. It requests progress periodically,
+//! so that a compaction does not cancel a feed on an idle range.
 
 use std::{
     cell::{Cell, RefCell},
@@ -39,19 +39,19 @@ use crate::{
 };
 
 pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
-/// The largest response that is taken: a revision is never split, and a transaction may hold many values.
+/// Maximum response size. A revision is never split, and a transaction may hold many values.
 const MOST_BYTES: usize = 1 << 30;
-/// Watchers of all clients.
+/// Maximum watchers across all clients.
 const MOST_WATCHERS: usize = 1_000_000;
-/// Feeds that are not main ones: others wait their turn. A member takes 10,000 watchers of a connection if nothing else is said.
+/// Maximum concurrent non-main feeds; others wait. By default, a member allows 10,000 watchers per connection.
 const BEGINNINGS: usize = 1_024;
-/// A feed that is not the main one looks so often whether it is synced; the main one, how far it is.
+/// Intervals between progress requests, for non-main and main feeds respectively.
 const LOOK: Duration = Duration::from_millis(500);
 const SELDOM: Duration = Duration::from_secs(30);
-/// Before a member is asked again that could not be, or sent a feed away.
+/// Backoff after a member was unreachable or rejected a feed.
 const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(1);
 
-/// What watchers have in common that can be told by one feed.
+/// The options that must match for watchers to share a feed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Wanted {
     pub(super) key: Bytes,
@@ -68,9 +68,9 @@ pub(super) struct Watcher {
     pub(super) who: Who,
     pub(super) progress_notify: bool,
     pub(super) stream: Rc<Stream>,
-    /// The first revision that it was not told of; 0 until a member says what is next.
+    /// The first undelivered revision, or 0 until a member supplies it.
     pub(super) next: Cell<i64>,
-    /// It was told that it exists.
+    /// The `created` response was sent.
     pub(super) created: Cell<bool>,
     pub(super) gone: Cell<bool>,
     pub(super) feed: RefCell<Weak<Feed>>,
@@ -79,22 +79,22 @@ pub(super) struct Watcher {
 pub(super) struct Feed {
     wanted: Wanted,
     next: Cell<i64>,
-    /// The revision that its member named last.
+    /// The revision that the member last reported.
     known: Cell<i64>,
     synced: Cell<bool>,
-    /// Some of them may be gone.
+    /// May include watchers that have left.
     watchers: RefCell<Vec<Rc<Watcher>>>,
-    /// Of them, those that are not.
+    /// The number of active watchers.
     alive: Cell<usize>,
     asks: RefCell<Option<mpsc::Sender<Bytes>>>,
-    /// How often it was told how far it is, and the last revision that was named.
+    /// The number of progress notifications received, and the last one's revision.
     progress: watch::Sender<(u64, i64)>,
     task: RefCell<Option<AbortHandle>>,
 }
 
-/// How listening to a member ended.
+/// How an upstream watch ended.
 enum Ended {
-    /// The watchers are another feed's now, or gone.
+    /// The watchers have moved to another feed or ended.
     Joined,
     Canceled(pb::WatchResponse),
     Broken(Option<Status>),
@@ -106,7 +106,7 @@ pub(super) struct Feeds {
     main: RefCell<HashMap<Wanted, Rc<Feed>>>,
     beginnings: Semaphore,
     watchers: Cell<usize>,
-    /// Responses that needed no watcher of their own.
+    /// The number of upstream responses saved by coalescing.
     pub(super) shared_events: Cell<u64>,
 }
 
@@ -116,13 +116,13 @@ impl Feeds {
         Self { upstream, namespace, main, beginnings, watchers: Cell::new(0), shared_events: Cell::new(0) }
     }
 
-    /// Watchers that are told by another one's feed.
+    /// Returns the number of watchers served by another watcher's feed.
     pub(super) fn sharing(&self) -> usize {
         self.main.borrow().values().map(|feed| feed.alive.get().saturating_sub(1)).sum()
     }
 
     /// # Errors
-    /// If there are too many.
+    /// Fails if there are too many watchers.
     pub(super) fn begin(self: &Rc<Self>, watcher: Rc<Watcher>) -> Result<(), Error> {
         if self.watchers.get() >= MOST_WATCHERS {
             return Err(Error::RequestTooManyRequests);
@@ -150,14 +150,14 @@ impl Feeds {
         *feed.task.borrow_mut() = Some(task.abort_handle());
     }
 
-    /// The proxy ends: clients are told, and go to another one.
+    /// Fails client streams on shutdown, so that clients move to another proxy.
     pub(super) fn stop(&self) {
         let stopped = Error::Stopped.into();
         let feeds: Vec<_> = self.main.borrow().values().cloned().collect();
         feeds.iter().flat_map(Feed::all).for_each(|watcher| watcher.stream.fail(&stopped));
     }
 
-    /// The client wants no more of it.
+    /// Cancels a watcher.
     pub(super) fn end(&self, watcher: &Watcher) {
         if !watcher.gone.replace(true) {
             self.watchers.set(self.watchers.get() - 1);
@@ -167,7 +167,7 @@ impl Feeds {
         }
     }
 
-    /// One of its watchers is gone, or goes elsewhere.
+    /// Records that a watcher has left the feed.
     fn let_go(&self, feed: &Rc<Feed>) {
         feed.alive.set(feed.alive.get() - 1);
         if feed.alive.get() == 0 {
@@ -190,10 +190,10 @@ impl Feeds {
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
         let (mut pause, mut turn) = (*PAUSES.start(), self.beginnings.acquire().await.ok());
         while let Some(first) = feed.first() {
-            // Boxed, so that those who wait for their turn are small.
+            // Boxed to keep tasks small while they wait for a permit.
             match Box::pin(self.listen(&feed, &first.who, &mut turn)).await {
                 Ended::Joined => return,
-                // Watchers that the proxy has ended may still count: a member hears of it later.
+                // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
                     sleep(pause).await;
                 }
@@ -216,7 +216,8 @@ impl Feeds {
         self.forget(&feed);
     }
 
-    /// A member ended the feed: for all who would have needed what was compacted, or for the one in whose name it was asked.
+    /// Handles an upstream cancellation. A compaction cancels all watchers that need compacted revisions; any other
+    /// cause cancels only the watcher whose credentials were used.
     fn canceled(&self, feed: &Rc<Feed>, first: &Rc<Watcher>, response: &pb::WatchResponse) {
         let compacted = response.compact_revision;
         let concerned = |watcher: &Rc<Watcher>| match compacted {
@@ -305,7 +306,7 @@ impl Feeds {
                 response.watch_id = 0;
                 let body = Bytes::from(response.encode_to_vec());
                 for watcher in feed.all().into_iter().filter(|watcher| watcher.progress_notify) {
-                    // One that lags has nothing to be told of progress.
+                    // A lagging watcher needs no progress notification.
                     let _ = watcher.stream.push(watcher.id, body.clone());
                 }
             }
@@ -334,7 +335,7 @@ impl Feeds {
                 pb::WatchResponse { events, ..response.clone() }.encode_to_vec().into()
             };
             if !watcher.stream.push(watcher.id, body) {
-                // It goes on from here, with a feed of its own, once its client has read what is there.
+                // The watcher resumes here with its own feed once its client has drained the outbox.
                 watcher.next.set(next.max(feed.next.get()));
                 *watcher.feed.borrow_mut() = Weak::new();
                 watcher.stream.hold(Rc::clone(&watcher));
@@ -344,14 +345,14 @@ impl Feeds {
         feed.next.set(response.events.last().map_or(0, revision) + 1);
     }
 
-    /// Whether the main feed has taken its watchers.
+    /// Tries to merge the feed into the main feed. Returns whether its watchers moved.
     fn join(&self, feed: &Rc<Feed>) -> bool {
         if !feed.synced.get() || feed.alive.get() == 0 {
             return false;
         }
         let main = self.main.borrow().get(&feed.wanted).cloned();
         match main {
-            // One that begins in the future would keep others from joining it.
+            // A main feed that starts at a future revision would keep others from joining.
             None if feed.next.get() > feed.known.get() + 1 => {}
             None => drop(self.main.borrow_mut().insert(feed.wanted.clone(), Rc::clone(feed))),
             Some(main) if !Rc::ptr_eq(&main, feed) && main.next.get() <= feed.next.get() => {
@@ -368,7 +369,7 @@ impl Feeds {
     }
 }
 
-/// Another member would say the same of this one's token.
+/// Returns whether the error concerns the caller, so that any member would return it.
 fn is_about_the_caller(status: &Status) -> bool {
     matches!(status.code, Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument)
 }
@@ -396,12 +397,13 @@ impl Feed {
         let request =
             pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
         if let Some(asks) = &*self.asks.borrow() {
-            // What waits there asks the same.
+            // If the channel is full, a progress request is already queued.
             let _ = asks.try_send(api::framed(&request));
         }
     }
 
-    /// A revision up to which all was told, as of now or later. It does not come if another feed takes over.
+    /// Requests progress and returns a revision up to which all events were delivered. Never completes if another feed
+    /// takes over.
     pub(super) async fn told_up_to(&self) -> i64 {
         let mut progress = self.progress.subscribe();
         progress.mark_unchanged();

@@ -1,4 +1,4 @@
-//! The start lines of both commands, as etcd has them.
+//! The etcd-compatible command lines of `gateway` and `grpc-proxy`.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -1,21 +1,21 @@
-//! What may stand between clients and a cluster: `conclave gateway` carries their connections to members, `conclave
-//! grpc-proxy` their calls, as etcd's commands of these names do.
+//! Proxies between clients and a cluster. As in etcd, `conclave gateway` relays connections and `conclave grpc-proxy`
+//! relays calls.
 //!
-//! The gateway looks at nothing ([`relay`]). The proxy passes most calls on as they are, and does three things to spare the
-//! members: watchers of the same range are told by one watcher of the proxy's ([`feeds`]), renewals of a lease that come
-//! together are one ([`renewals`]), and an answer that may be old is given again for a moment ([`answers`]). One thread
-//! does it all, so that nothing is locked; who has more to carry runs more of them.
+//! The gateway does not inspect traffic ([`relay`]). The gRPC proxy forwards most calls unchanged, but coalesces
+//! watchers of the same range ([`feeds`]) and concurrent renewals of a lease ([`renewals`]), and briefly caches
+//! serializable reads ([`answers`]). It uses one thread to avoid locking; run more proxies for more throughput.
 //!
-//! *Invariants*
-//! - A watcher behind the proxy is told what it would be told by a member: it begins with a watcher of its own, under its
-//!   caller's name, and shares another's feed only from the revision on up to which it was told everything (`Feeds::join`).
-//! - A client that does not read holds up nobody: what does not fit its outbox is asked of a member again later.
-//! - No caller is told anything under another caller's name: what is remembered, and what is shared, is asked for by each.
-//! - A call is made twice only if no member can have heard of the first one (`Upstream::send`).
+//! # Invariants
 //!
-//! *Not here*: listeners and signals (`server`), where members are found by DNS (`discovery`).
+//! - A watcher receives the same events as it would from a member. It starts with its own upstream watcher, using its
+//!   caller's credentials, and joins another feed only from the revision that it has reached (`Feeds::join`).
+//! - A slow client blocks no other client. Events that do not fit its outbox are fetched again later.
+//! - No caller gains access through another's credentials. Each must request cached or shared data itself first.
+//! - A call is retried only if no member can have received it (`Upstream::send`).
 //!
-//! References: etcd `server/proxy/{tcpproxy,grpcproxy}`; `docs/operations/proxies.md` for what differs.
+//! Listeners and signals are in `server`, and DNS lookup of members is in `discovery`.
+//!
+//! References: etcd's `server/proxy/{tcpproxy,grpcproxy}`; `docs/operations/proxies.md` for the differences.
 
 mod answers;
 mod calls;

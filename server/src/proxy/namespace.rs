@@ -1,4 +1,4 @@
-//! Keys of clients that live below a prefix and do not know it.
+//! Transparently confines client keys to a prefix.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -6,11 +6,11 @@ use conclave_proto::{
     mvccpb::{Event, KeyValue},
 };
 
-/// What stands in front of every key; empty: nothing.
+/// The prefix added to every key. May be empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Namespace(pub(super) Bytes);
 
-/// To the end of the key space.
+/// The range end that means the end of the key space.
 const WITHOUT_END: &[u8] = &[0];
 
 impl Namespace {
@@ -22,7 +22,7 @@ impl Namespace {
         [&self.0[..], key].concat().into()
     }
 
-    /// An empty key stays: it is the member that refuses it.
+    /// Prefixes a key. An empty key is left for the member to reject.
     fn key(&self, key: &mut Bytes) {
         if !key.is_empty() {
             *key = self.within(key);
@@ -41,7 +41,7 @@ impl Namespace {
         }
     }
 
-    /// The first key behind all of the namespace.
+    /// Returns the first key after the namespace.
     fn end(&self) -> Bytes {
         let mut end = self.0.to_vec();
         while let Some(last) = end.pop() {
@@ -72,7 +72,7 @@ impl Namespace {
         self.key(&mut put.key);
     }
 
-    /// A member's key as clients know it.
+    /// Removes the prefix from a key.
     pub(super) fn strip(&self, key: &mut Bytes) {
         if key.starts_with(&self.0) {
             *key = key.slice(self.0.len()..);
@@ -101,7 +101,7 @@ impl Namespace {
         }
     }
 
-    /// Of the keys on a lease, those that are in the namespace.
+    /// Keeps only the lease's keys that are in the namespace, and strips their prefix.
     pub(super) fn strip_keys(&self, keys: &mut Vec<Bytes>) {
         keys.retain(|key| key.starts_with(&self.0));
         keys.iter_mut().for_each(|key| self.strip(key));

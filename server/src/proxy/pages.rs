@@ -1,4 +1,4 @@
-//! What probes and dashboards see of a proxy: `/health` and `/metrics` of the cluster behind it, and its own below `/proxy`.
+//! The proxy's HTTP endpoints: the cluster's `/health` and `/metrics`, and its own under `/proxy`.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
@@ -13,11 +13,11 @@ use crate::{
     metrics::{Kind, Text, process},
 };
 
-/// A probe is answered within this time. etcd's proxy waits as long.
+/// Health check timeout, as in etcd's proxy.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl Proxy {
-    /// Answers a request that is no call.
+    /// Handles a non-gRPC request.
     pub async fn page(&self, method: &Method, path: &str) -> Response<Body> {
         let known = matches!(path, "/health" | "/metrics" | "/proxy/health" | "/proxy/metrics");
         if !known {
@@ -41,7 +41,7 @@ impl Proxy {
         }
     }
 
-    /// Whether a read goes through to a member that has a leader.
+    /// Checks that a read reaches a member that has a leader.
     async fn health(&self) -> Response<Body> {
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         let no_headers = HeaderMap::new();
@@ -49,7 +49,7 @@ impl Proxy {
             self.upstream.ask("/etcdserverpb.KV/Range", &no_headers, range.into(), self.options.max_receive_bytes);
         let why = match timeout(PATIENCE, read).await {
             Ok(Ok(_)) => None,
-            // Somebody is there who knows what may be read; without a name nothing may.
+            // The member is up, but rejects anonymous reads.
             Ok(Err(status)) if matches!(status.code, Code::PermissionDenied | Code::InvalidArgument) => None,
             Ok(Err(status)) => Some(status.text.into_owned()),
             Err(_) => Some("context deadline exceeded".to_owned()),

@@ -1,4 +1,4 @@
-//! The proxies of a cluster, as its clients find them: each is a key on a lease, in the form of etcd's package `naming`.
+//! Proxy discovery. Each proxy registers a leased key in the format of etcd's `naming` package.
 
 use std::{rc::Rc, time::Duration};
 
@@ -15,9 +15,9 @@ use crate::{
     error::Error,
 };
 
-/// For an answer of a member: etcd's request timeout.
+/// Timeout for upstream requests (etcd's request timeout).
 const PATIENCE: Duration = Duration::from_secs(7);
-/// Before it is tried again to be found.
+/// Delay before retrying registration.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// `naming/endpoints/internal.Update`.
@@ -25,10 +25,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[serde(rename_all = "PascalCase", default)]
 #[derive(Default)]
 struct Entry {
-    /// 0: it is there.
+    /// 0 means add.
     op: u8,
     addr: String,
-    /// JSON again: the host's name.
+    /// Nested JSON with the host name.
     metadata: Option<String>,
 }
 
@@ -37,14 +37,14 @@ struct About {
     name: String,
 }
 
-/// Where this proxy stands among the others.
+/// This proxy's registration.
 pub(super) struct Registry {
     prefix: String,
     key: Bytes,
     ttl: i64,
 }
 
-/// This machine's name, if it tells.
+/// Returns the host name, or an empty string if it is unavailable.
 fn host() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim_end().to_owned()
 }
@@ -57,7 +57,7 @@ impl Registry {
 }
 
 impl Proxy {
-    /// The members that clients are to know: the proxies.
+    /// Returns the member list for clients, which consists of the proxies.
     pub(super) async fn members(&self) -> Result<Bytes, Status> {
         let mut members = match &self.registry {
             Some(registry) => self.registered(registry).await?,
@@ -84,7 +84,7 @@ impl Proxy {
         Ok(reply.kvs.iter().filter_map(|kv| member(&kv.value)).collect())
     }
 
-    /// Under no name: etcd's proxy has none either.
+    /// Sends a request without credentials, as etcd's proxy does.
     async fn ask_for_itself<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, Status> {
         let message = request.encode_to_vec().into();
         let no_headers = HeaderMap::new();
@@ -92,7 +92,7 @@ impl Proxy {
         api::decode(timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
     }
 
-    /// Keeps this proxy among those that are found, for as long as it runs.
+    /// Keeps this proxy registered while it runs.
     pub async fn register(self: Rc<Self>) {
         let Some(registry) = &self.registry else { return };
         loop {
@@ -103,7 +103,7 @@ impl Proxy {
         }
     }
 
-    /// Comes back when the lease is lost.
+    /// Registers the proxy and renews its lease. Returns when the lease is lost.
     async fn stay(&self, registry: &Registry) -> Result<(), Status> {
         let grant = pb::LeaseGrantRequest { ttl: registry.ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =

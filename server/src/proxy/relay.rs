@@ -1,4 +1,4 @@
-//! A connection carried to a member, byte by byte: TLS, if there is any, is between the client and the member.
+//! Relays raw TCP connections to members. Any TLS is end to end.
 
 use std::{io, time::Duration};
 
@@ -6,13 +6,13 @@ use tokio::{io::copy_bidirectional, net::TcpStream, time::timeout};
 
 use super::Endpoints;
 
-/// A member that takes longer to answer is tried again later.
+/// Connect timeout. A slower member is retried later.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Carries both ways until both have ended. A client for which there is no member is sent away.
+/// Relays both directions until they close. Disconnects the client if no member is reachable.
 ///
 /// # Errors
-/// If the connection breaks, or no member can be reached.
+/// Fails if the connection breaks or no member is reachable.
 pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<()> {
     for number in endpoints.order() {
         let url = endpoints.url(number);

@@ -1,7 +1,8 @@
-//! Renewals of leases: all callers of one name share a stream to a member, and those of one lease that come together share
-//! the renewal.
+//! Coalesces lease renewals. Callers with the same credentials share an upstream stream, and concurrent renewals of a
+//! lease share one request.
 //!
-//! Who asks while a renewal is under way is served by the next one: what a client is told must have been done after it asked.
+//! A request that arrives while a renewal is in flight waits for the next one, because the renewal must happen after
+//! the request.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,11 +29,11 @@ use crate::{
 };
 
 pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// Renewals that are asked of a member and not answered yet, over all clients of one name.
+/// Maximum pending renewals across all clients with the same credentials.
 const UNDER_WAY: usize = 16_384;
-/// The same of one client's stream: no more is read of it then.
+/// Maximum pending renewals per client stream. Reading pauses at this limit.
 const OF_A_STREAM: usize = 256;
-/// A request holds a number.
+/// Maximum message size. A request holds only a lease ID.
 const MOST_BYTES: usize = 4_096;
 
 pub(super) struct Renewals {
@@ -47,7 +48,7 @@ pub(super) struct Line {
     broken: Cell<bool>,
 }
 
-/// Who waits for news of one lease.
+/// The callers waiting for renewals of one lease.
 #[derive(Default)]
 struct Waiting {
     for_this: Vec<oneshot::Sender<Bytes>>,
@@ -73,7 +74,7 @@ impl Renewals {
     }
 }
 
-/// Hands answers to those who wait, until the stream ends or nobody uses it.
+/// Dispatches responses to waiters until the stream ends or is unused.
 async fn listen(upstream: Rc<Upstream>, who: Who, asked: mpsc::Receiver<Bytes>, line: Weak<Line>) {
     if let Ok(response) = upstream.send(PATH, &who.headers(), Outward::Asked(asked)).await {
         let mut messages = Messages::new(Passed::from(response.into_body()), MOST_BYTES, None, true);
@@ -84,13 +85,13 @@ async fn listen(upstream: Rc<Upstream>, who: Who, asked: mpsc::Receiver<Bytes>, 
     }
     if let Some(line) = line.upgrade() {
         line.broken.set(true);
-        // Their clients are told that the stream is over, and begin another one.
+        // Dropping the waiters ends their clients' streams, and the clients reconnect.
         line.waiting.borrow_mut().clear();
     }
 }
 
 impl Line {
-    /// None: too many are under way, or the member is gone.
+    /// Requests a renewal. Returns `None` if too many are pending or the stream is broken.
     pub(super) fn renew(&self, id: i64) -> Option<oneshot::Receiver<Bytes>> {
         let mut waiting = self.waiting.borrow_mut();
         let (answer, answered) = oneshot::channel();
@@ -116,7 +117,7 @@ impl Line {
         let mut waiting = self.waiting.borrow_mut();
         let Some(lease) = waiting.remove(&id) else { return };
         for answer in lease.for_this {
-            // Whoever went needs none.
+            // The caller may have left.
             let _ = answer.send(message.clone());
         }
         if !lease.for_the_next.is_empty() && self.ask(id) {
@@ -125,7 +126,7 @@ impl Line {
     }
 }
 
-/// The answer to one client's stream.
+/// The response body of a client's keep-alive stream.
 pub(super) struct Renewing {
     messages: Messages<Incoming>,
     line: Rc<Line>,
@@ -178,7 +179,7 @@ impl Body for Renewing {
         match self.waits.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(api::in_frame(&message))))),
             Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(gone()))))),
-            // Nobody waits and nobody will ask.
+            // Nothing is pending, and the client has closed its side.
             Poll::Ready(None) if !self.listening => Poll::Ready(Some(Ok(self.end(Ok(()))))),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }

@@ -1,4 +1,4 @@
-//! A client's stream of watchers.
+//! A client's watch stream.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,26 +27,26 @@ use crate::{
     watch::{Frame, Outbox, Taken},
 };
 
-/// What a client may leave unread before its watchers lag.
+/// Bytes that a client may leave unread before its watchers lag.
 const OUTBOX_BYTES: usize = 1 << 20;
-/// A request names a range.
+/// Maximum request size. A request holds one key range.
 const MOST_BYTES: usize = 2 << 20;
-/// How long a member may take to say how far its watchers are, before it is looked who is to be asked now.
+/// How long to wait for a progress response before retrying with the current feeds.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// etcd's, for what is no watcher.
+/// etcd's watch ID for responses that belong to no watcher.
 const NONE: i64 = -1;
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// What feeds have for the client, and the watchers that it has.
+/// A client's watchers and queued responses.
 pub(super) struct Stream {
     outbox: Arc<Outbox>,
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
-    /// Those for which there was no room: they are followed again when there is.
+    /// Watchers paused until the outbox has space.
     held: RefCell<Vec<Rc<Watcher>>>,
-    /// Answers for which there was no room. As many as requests were read before it was full.
+    /// Responses waiting for outbox space. Bounded by the requests read before it filled.
     owed: RefCell<VecDeque<Frame>>,
     failed: RefCell<Option<Status>>,
-    /// Somebody finds out how far all watchers are.
+    /// A progress request is in flight.
     asking: Cell<bool>,
 }
 
@@ -62,12 +62,12 @@ impl Stream {
         }
     }
 
-    /// False: there is no room, or something waits for room.
+    /// Queues a response. Returns false if the outbox is full or earlier responses are waiting.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
         self.owed.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body))
     }
 
-    /// An answer, which is never left out.
+    /// Queues a response that must not be dropped.
     pub(super) fn say(&self, watch_id: i64, response: &pb::WatchResponse) {
         let body = Bytes::from(response.encode_to_vec());
         if !self.push(watch_id, body.clone()) {
@@ -89,7 +89,7 @@ impl Stream {
         self.outbox.close();
     }
 
-    /// The client has read everything: what waited goes on.
+    /// Resumes waiting responses and watchers after the client has drained the outbox.
     fn go_on(&self, feeds: &Rc<Feeds>) {
         self.outbox.release();
         if self.pay() {
@@ -101,7 +101,7 @@ impl Stream {
         }
     }
 
-    /// Whether there was room for all answers that are owed.
+    /// Moves waiting responses to the outbox. Returns whether all fit.
     fn pay(&self) -> bool {
         let mut owed = self.owed.borrow_mut();
         while owed.front().is_some_and(|frame| self.outbox.push(frame.clone())) {
@@ -110,11 +110,11 @@ impl Stream {
         owed.is_empty()
     }
 
-    /// Tells the client up to which revision all its watchers were told everything.
+    /// Sends the client the revision that all its watchers have reached.
     async fn tell_progress(self: Rc<Self>) {
         let mut told = None;
         while told.is_none() && !self.watchers.borrow().is_empty() {
-            // Again, if a feed was joined by another one meanwhile, or lags.
+            // Retry if a feed lags or was merged in the meantime.
             told = timeout(PATIENCE, self.told_up_to()).await.ok().flatten();
         }
         self.asking.set(false);
@@ -141,7 +141,7 @@ impl Stream {
     }
 }
 
-/// The answer to a client's stream: reads its requests, and writes what feeds have for it, as fast as the client reads.
+/// The response body of a watch stream. Reads requests, and writes responses as fast as the client reads them.
 pub(super) struct Watching {
     feeds: Rc<Feeds>,
     namespace: Namespace,
@@ -149,7 +149,7 @@ pub(super) struct Watching {
     who: Who,
     messages: Messages<Incoming>,
     frames: Vec<Frame>,
-    /// For watchers whose client leaves their numbers to the server.
+    /// The next automatically assigned watch ID.
     next_id: i64,
     listening: bool,
     over: bool,
@@ -179,7 +179,7 @@ impl Watching {
                     self.stream.say(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
                 }
             }
-            // One answer serves all who ask until it comes.
+            // Concurrent progress requests share one response.
             Some(RequestUnion::ProgressRequest(_)) if !self.stream.asking.replace(true) => {
                 tokio::task::spawn_local(Rc::clone(&self.stream).tell_progress());
             }
@@ -233,7 +233,7 @@ impl Watching {
         http_body::Frame::trailers(status.trailers())
     }
 
-    /// Takes what there is, as framed messages.
+    /// Drains the pending frames into gRPC messages.
     fn chunk(&mut self) -> Bytes {
         let mut chunk = BytesMut::new();
         for frame in self.frames.drain(..) {
@@ -253,7 +253,7 @@ impl http_body::Body for Watching {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Infallible>>> {
         while !self.over {
-            // While the client does not read, its requests wait too: their answers would have nowhere to go.
+            // Stop reading requests while the client is not reading, because their responses could not be queued.
             if self.listening && !self.stream.outbox.is_held() {
                 let heard = match self.messages.poll_next(cx) {
                     Poll::Ready(Ok(Some(message))) => Some(self.request(message)),

@@ -1,4 +1,4 @@
-//! Calls to members: a connection to each, made when it is needed.
+//! Calls to members, over one lazily opened connection each.
 
 use std::{
     io,
@@ -32,18 +32,18 @@ use crate::{
     error::Code,
 };
 
-/// Until a member has taken a connection. etcd's proxy waits as long.
+/// Connect timeout, as in etcd's proxy.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// A member that answers calls may send so much before it is read: its largest message, or many small ones.
+/// Flow control window: one maximum-size message or many small ones.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// What is sent with a call.
+/// The body of an upstream request.
 pub(super) enum Outward {
     Whole(Option<Bytes>),
-    /// As the client sends it.
+    /// The client's body, unchanged.
     Passed(api::Incoming),
-    /// Messages as they are made; the call's side is closed when nobody can make more.
+    /// A stream of messages that ends when all senders are dropped.
     Asked(mpsc::Receiver<Bytes>),
 }
 
@@ -73,25 +73,25 @@ pub struct Upstream {
     endpoints: Endpoints,
     tls: Option<TlsConnector>,
     pings: Option<Pings>,
-    /// To each endpoint. Who connects holds the lock, and others wait for the connection.
+    /// One per endpoint. The connecting task holds the lock while others wait.
     connections: Vec<Mutex<Option<Connection>>>,
 }
 
 type Connection = http2::SendRequest<Outward>;
 
-/// How it is found out that a member is gone without a word.
+/// Keepalive settings for detecting unresponsive members.
 #[derive(Clone, Copy, Debug)]
 pub struct Pings {
     pub interval: Duration,
     pub patience: Duration,
-    /// While nothing is asked of it, too.
+    /// Also ping when no call is active.
     pub when_idle: bool,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
-/// Tasks of connections stay on this thread.
+/// An executor that keeps connection tasks on this thread.
 #[derive(Clone, Copy)]
 struct Here;
 
@@ -158,10 +158,10 @@ impl Upstream {
         Ok(sender)
     }
 
-    /// Makes a call with these headers. The next member is asked if the one before cannot have heard of it.
+    /// Makes a call with these headers. Tries the next member only if the request was definitely not sent.
     ///
     /// # Errors
-    /// `Unavailable`, if no member can be asked, or the one that was asked is gone.
+    /// Returns `Unavailable` if no member is reachable or the connection fails after sending.
     pub(super) async fn send(
         &self,
         path: &str,
@@ -169,7 +169,7 @@ impl Upstream {
         body: Outward,
     ) -> Result<Response<Incoming>, Status> {
         let (mut body, mut why) = (body, "there are no endpoints".to_owned());
-        // Each twice: a connection may have ended without anybody having noticed.
+        // Try each twice, because a cached connection may have closed unnoticed.
         for number in self.endpoints.order().into_iter().flat_map(|number| [number, number]) {
             let mut connection = match self.connected(number).await {
                 Ok(connection) => connection,
@@ -199,10 +199,10 @@ impl Upstream {
         Err(unavailable(&why))
     }
 
-    /// Asks with one message, and gathers the one of the answer, which has at most so many bytes.
+    /// Makes a unary call and returns a response of up to `most` bytes.
     ///
     /// # Errors
-    /// As the member says, or [`Upstream::send`].
+    /// Returns the member's error or that of [`Upstream::send`].
     pub(super) async fn ask(&self, path: &str, who: &HeaderMap, message: Bytes, most: usize) -> Result<Bytes, Status> {
         let framed = api::in_frame(&message);
         let response = self.send(path, who, Outward::Whole(Some(framed))).await?;
@@ -212,7 +212,7 @@ impl Upstream {
         let mut messages = Messages::new(Passed::from(response.into_body()), most, None, false);
         let message = messages.next().await;
         if message.is_ok() {
-            // How the call ended stands behind the message.
+            // The status follows the message, in the trailers.
             let _ = messages.next().await;
         }
         match messages.body().status.clone() {
@@ -221,10 +221,10 @@ impl Upstream {
         }
     }
 
-    /// What a member has at a path of its HTTP side.
+    /// Sends an HTTP GET request to a member.
     ///
     /// # Errors
-    /// If no member can be asked.
+    /// Fails if no member is reachable.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
         let mut why = "there are no endpoints".to_owned();
         for number in self.endpoints.order() {
@@ -249,7 +249,7 @@ impl Upstream {
     }
 }
 
-/// Headers of a call as they go on: without those that are of one connection.
+/// Returns the headers to forward, without hop-by-hop headers.
 fn onward(headers: &HeaderMap) -> HeaderMap {
     let mut onward = headers.clone();
     for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH] {
@@ -260,10 +260,10 @@ fn onward(headers: &HeaderMap) -> HeaderMap {
     onward
 }
 
-/// A member's answer as it comes. If the member goes in the middle of it, the client is told so.
+/// A member's streamed response. Ends with an error status if the connection fails.
 pub(super) struct Passed {
     body: Incoming,
-    /// How the call ended, once that was said.
+    /// The call's error status, once known.
     pub(super) status: Option<Status>,
     over: bool,
 }

@@ -1,13 +1,13 @@
-//! What a call shows of its caller.
+//! Identifies a caller by its request headers.
 
 use http::{HeaderMap, HeaderValue};
 
-/// Two calls with the same are answered alike.
+/// The caller's headers that affect a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Who {
     token: Option<HeaderValue>,
     authorization: Option<HeaderValue>,
-    /// `true`: refused rather than kept waiting while there is no leader.
+    /// If `true`, the call fails instead of waiting when there is no leader.
     has_leader: Option<HeaderValue>,
 }
 

@@ -1,4 +1,4 @@
-//! What a request would add below prefixes, before anything is written.
+//! Computes how much a request would add under each prefix, before it is written.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Prefixes, Quota, table};
 use crate::{engine::Read, error::Error, mvcc};
 
-/// Puts of one request, added up. What the same request deletes is not taken off: it may do that in another one before.
+/// The sum of one request's puts. Its deletes are not subtracted; the client can send them in an earlier request.
 #[derive(Debug, Default)]
 pub struct Demand<'k>(BTreeMap<&'k [u8], Added>);
 
@@ -29,7 +29,7 @@ impl<'k> Demand<'k> {
     }
 
     /// # Errors
-    /// `PrefixFull` if there is no room for it below one of the prefixes.
+    /// Returns `PrefixFull` if the request would exceed a prefix's quota.
     pub fn check(&self, read: &impl Read) -> Result<(), Error> {
         let fits = |(prefix, added): (&&[u8], &Added)| {
             let Quota { limits, used, counted_to } =

@@ -1,15 +1,16 @@
-//! Quotas of prefixes: how much may lie below each, how much does, and how often it may be written.
+//! Per-prefix quotas: size limits, current usage and write rates.
 //!
-//! *Invariants*
-//! - What is used is changed by apply alone, in the batch that changes the keys, so it is what a walk over them would find (`tests`;
-//!   `state` test `quotas`).
-//! - Keys that were there before a quota was set are counted in pieces, one command each: no entry takes long, however many there are.
-//!   Until all are counted the quota refuses nothing.
-//! - A write is refused only if it adds to a prefix. Who has too much can delete, and write over what there is with less.
-//! - There are at most [`MAX_QUOTAS`], and without any a change costs nothing.
+//! # Invariants
 //!
-//! *Not here*: which commands are held against them (`state`), who may set them and how often may be written (`api`), the quota of the
-//! whole store (`node`).
+//! - Only apply changes usage, in the same batch as the keys, so usage always matches a scan (`tests`; `state` test
+//!   `quotas`).
+//! - Keys that predate a quota are counted in batches of one command each, so no entry takes long to apply. The quota
+//!   rejects nothing until all are counted.
+//! - A write is rejected only if it grows a prefix. A client over quota can still delete keys and shrink values.
+//! - There are at most [`MAX_QUOTAS`] quotas. Without any, writes have no overhead.
+//!
+//! `state` decides which commands are checked, `api` enforces permissions and write rates, and `node` enforces the
+//! store-wide quota.
 
 mod demand;
 mod prefixes;
@@ -23,13 +24,13 @@ pub use demand::Demand;
 pub use prefixes::Prefixes;
 pub use table::{MAX_QUOTAS, all, count, get, remove, set};
 
-/// What may be below a prefix; 0: anything.
+/// The limits of a prefix. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     pub keys: u64,
-    /// Of keys and their values.
+    /// Total size of keys and values.
     pub bytes: u64,
-    /// Writes that each member lets in, in a second.
+    /// Writes per second that each member admits.
     pub writes: u32,
 }
 
@@ -43,6 +44,6 @@ pub struct Used {
 pub struct Quota {
     pub limits: Limits,
     pub used: Used,
-    /// Keys from here on were not counted yet; none: all were.
+    /// The first key not yet counted, or `None` if counting is complete.
     pub counted_to: Option<Bytes>,
 }

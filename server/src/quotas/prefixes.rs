@@ -1,4 +1,4 @@
-//! Which prefixes have a quota: what is asked with each change, kept in memory.
+//! An in-memory set of the prefixes that have a quota, consulted on every write.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::{Used, table};
 use crate::engine::{Batch, Read};
 
-/// As the table has them.
+/// The prefixes in the quota table.
 #[derive(Clone, Debug, Default)]
 pub struct Prefixes {
     all: BTreeSet<Bytes>,
-    /// How long they are: each length is looked for once.
+    /// The distinct prefix lengths. Each costs one lookup.
     lengths: BTreeSet<usize>,
 }
 
@@ -22,13 +22,14 @@ impl Prefixes {
         Self { lengths: all.iter().map(Bytes::len).collect(), all }
     }
 
-    /// Those that the key begins with, shortest first.
+    /// Returns the prefixes that match `key`, shortest first.
     pub fn of<'k>(&self, key: &'k [u8]) -> impl Iterator<Item = &'k [u8]> {
         let heads = self.lengths.iter().map_while(|length| key.get(..*length));
         heads.filter(|head| self.all.contains(*head))
     }
 
-    /// A key was made, changed or deleted: what it held before and holds now, in bytes of key and value; nothing if it was not there.
+    /// Updates usage after a key is created, changed or deleted. `before` and `now` are the size of key and value, or
+    /// `None` if absent.
     pub fn changed(&self, batch: &mut Batch, key: &[u8], before: Option<usize>, now: Option<usize>) {
         for prefix in self.of(key) {
             let mut quota = table::get(batch, prefix).expect("a prefix is listed with its quota");

@@ -1,5 +1,7 @@
-//! The replicated table. Values, version 1, as varints: most keys, most bytes, most writes a second, keys and bytes that are used; a
-//! byte that is 1 if keys are still to be counted, and then from which key on.
+//! The replicated quota table.
+//!
+//! A version 1 value has five varints: maximum keys, bytes and writes per second, then used keys and bytes. The next
+//! byte is 1 if counting is incomplete, followed by the key to resume from.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
@@ -11,9 +13,9 @@ use crate::{
     mvcc,
 };
 
-/// Each write looks for those that its key begins with, in memory; nobody has set up so many by hand.
+/// Maximum number of quotas, more than would be configured by hand. Every write looks up its prefixes in memory.
 pub const MAX_QUOTAS: usize = 1_000;
-/// Keys that one command counts: some milliseconds.
+/// Keys counted per command, which takes a few milliseconds.
 const PIECE: usize = 10_000;
 
 /// First byte of every value.
@@ -24,7 +26,7 @@ pub fn get(read: &impl Read, prefix: &[u8]) -> Option<Quota> {
     read.get(&Key::Quota(prefix)).map(|value| read_quota(&value))
 }
 
-/// All there are, by prefix.
+/// Returns all quotas, sorted by prefix.
 #[must_use]
 pub fn all(read: &impl Read) -> Vec<(Bytes, Quota)> {
     let mut found = Vec::new();
@@ -38,10 +40,10 @@ pub fn all(read: &impl Read) -> Vec<(Bytes, Quota)> {
     found
 }
 
-/// What was used so far stays counted.
+/// Sets a prefix's limits and keeps its recorded usage.
 ///
 /// # Errors
-/// `TooManyQuotas`.
+/// Returns `TooManyQuotas` if the table is full.
 pub fn set(batch: &mut Batch, prefix: &Bytes, limits: Limits) -> Result<(), Error> {
     let quota = match get(batch, prefix) {
         Some(quota) => Quota { limits, ..quota },
@@ -56,7 +58,7 @@ pub fn remove(batch: &mut Batch, prefix: &[u8]) {
     batch.delete(&Key::Quota(prefix));
 }
 
-/// Counts the next keys that were there before the quota was.
+/// Counts the next batch of keys that predate the quota.
 pub fn count(batch: &mut Batch, prefix: &[u8]) {
     let Some(mut quota) = get(batch, prefix) else { return };
     let Some(from) = quota.counted_to.take() else { return };

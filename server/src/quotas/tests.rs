@@ -1,4 +1,4 @@
-//! Values on disk, and a count that is what a walk finds.
+//! Tests the on-disk format of quotas.
 
 use bytes::Bytes;
 

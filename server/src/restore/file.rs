@@ -1,4 +1,4 @@
-//! The file of a backup: read twice, judged each time.
+//! Reads a backup file. A restore reads it twice and validates it both times.
 
 use std::{
     fs::File,
@@ -17,10 +17,10 @@ use crate::{
     state::{self, LEVEL, Point},
 };
 
-/// Read at a time. A block is at most a request larger.
+/// Bytes per read. A block exceeds this by at most one request.
 const PIECE: usize = 1 << 20;
 
-/// Why a file is not restored. Nothing was written.
+/// Why a file cannot be restored. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum BadFile {
     #[error("cannot read {path}: {source}")]
@@ -38,48 +38,48 @@ pub enum BadFile {
 }
 
 impl BadFile {
-    /// Neither an archive nor etcd's file is in it, whatever else.
+    /// Returns whether the file is neither a Conclave nor an etcd snapshot.
     #[must_use]
     pub fn is_no_archive(&self) -> bool {
         matches!(self, Self::Broken { why: Broken::NotOne, .. })
     }
 }
 
-/// An archive in a file.
+/// A snapshot file.
 pub(super) struct ArchiveFile {
     path: PathBuf,
     file: File,
-    /// All bytes of the file.
+    /// The file size.
     pub(super) bytes: u64,
-    /// It must end as a saved archive does.
+    /// The file must end with the trailer of a saved snapshot.
     saved: bool,
 }
 
-/// What is in a sound file.
+/// A summary of a valid file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// etcd's file does not name its cluster: that is 0.
+    /// The cluster ID is 0 for an etcd snapshot, which does not record it.
     pub meta: ArchiveMeta,
     pub point: Point,
-    /// SHA-256 of the archive itself, in hexadecimal; the same whether it was saved with an end or not.
+    /// Hexadecimal SHA-256 of the snapshot, excluding any trailer.
     pub digest: String,
-    /// For people to tell files apart; of etcd's file it is `etcdutl`'s number.
+    /// A short hash for display. Matches `etcdutl` for an etcd snapshot.
     pub hash: u32,
-    /// Of etcd's schema, if the file names one.
+    /// etcd's schema version, if the file has one.
     pub version: String,
     pub keys: u64,
     pub leases: u64,
-    /// Alarms that stood, which are not restored.
+    /// Active alarms, which are not restored.
     pub alarms: Vec<Alarm>,
     pub bytes: u64,
 }
 
 impl ArchiveFile {
-    /// `bare`: a file is taken that does not end as a saved archive, with its length and SHA-256; what the archive says of
-    /// itself is judged all the same.
+    /// Opens a snapshot file. With `bare`, the trailer (length and SHA-256) is optional, but the snapshot's internal
+    /// checks still apply.
     ///
     /// # Errors
-    /// If it cannot be read, or does not end so.
+    /// Fails if the path is not a readable file.
     pub(super) fn open(path: &Path, bare: bool) -> Result<Self, BadFile> {
         let unread = |source| BadFile::Unread { path: path.to_owned(), source };
         let file = File::open(path).map_err(unread)?;
@@ -102,7 +102,7 @@ impl ArchiveFile {
         BadFile::Broken { path: self.path.clone(), why }
     }
 
-    /// What judges a saved archive, from its end.
+    /// Creates a validator from the file's trailer.
     fn begin(&mut self) -> Result<Result<Saved, Broken>, BadFile> {
         let mut tail = [0; SAVED_TAIL_BYTES];
         if self.bytes < tail.len() as u64 {
@@ -114,7 +114,7 @@ impl ArchiveFile {
         Ok(Saved::new(self.bytes, &tail))
     }
 
-    /// Reads all of it and hands every block on, as it comes. What it hands out counts only if it comes to its end.
+    /// Reads the entire file and passes each block to `each`. The blocks are valid only if this returns `Ok`.
     ///
     /// # Errors
     /// See [`BadFile`].
@@ -180,7 +180,7 @@ impl Judge {
     }
 }
 
-/// What the records say beyond their bytes.
+/// Collects counts and metadata from the records.
 struct Summary {
     path: PathBuf,
     applied: Option<Bytes>,

@@ -1,4 +1,4 @@
-//! A backup becomes the folder of a member of a new cluster.
+//! Restores a backup into a data directory for a member of a new cluster.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,20 +19,20 @@ use crate::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-/// What to make.
+/// Restore options.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
     pub file: PathBuf,
-    /// Take a file that has no digest at its end.
+    /// Accept a file without a trailing digest.
     pub bare: bool,
-    /// What happened behind the file, which is an archive then.
+    /// Changes made after the file, which must then be a Conclave snapshot.
     pub increments: Option<Increments>,
     pub data_dir: PathBuf,
-    /// Which of the members this one is.
+    /// This member's name in `initial`.
     pub name: String,
     pub initial: Vec<InitialMember>,
     pub token: String,
-    /// What is added to the revision; 0 keeps revision and history.
+    /// The amount added to the revision. 0 keeps the revision and history.
     pub bump: u64,
 }
 
@@ -57,14 +57,14 @@ pub enum RestoreFailed {
     LogFailed(#[from] LogFailed),
 }
 
-/// How far it is.
+/// The current stage of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Checking,
     Writing,
 }
 
-/// What was made.
+/// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
     pub cluster: ClusterId,
@@ -75,21 +75,21 @@ pub struct Restored {
 }
 
 impl Restore {
-    /// Checks all of the file, then makes the folder. `progress` is told how many bytes of how many are done.
+    /// Validates the file, then creates the data directory. `progress` receives the completed and total bytes.
     ///
     /// # Errors
-    /// Nothing is there afterwards that was not there before; if the process dies, a folder that no member starts in, and
-    /// in which the same can be done again.
+    /// A failure leaves nothing behind. After a crash, no member can start in the directory, and the restore can be
+    /// repeated.
     pub fn run(&self, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
         Building::may_begin(&self.data_dir)?;
         let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total))?;
         self.make(source, progress)
     }
 
-    /// The second half of [`Restore::run`], for who has checked the file already.
+    /// The second half of [`Restore::run`], for a file that is already validated.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Restore::run`].
     pub fn make(&self, source: Source, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
         self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
         self.cluster(&source.held, &source.held.point)?;
@@ -107,7 +107,7 @@ impl Restore {
         }
     }
 
-    /// Log and state, durably.
+    /// Writes the log and state durably.
     fn fill(
         &self,
         building: &Building,
@@ -116,7 +116,7 @@ impl Restore {
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
         let engine = Engine::open(&building.kv_dir(), &EngineOptions::default())?;
-        // Transactions that are applied again may read the past.
+        // Replayed transactions may read past revisions.
         let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
         let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
         self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
@@ -128,12 +128,12 @@ impl Restore {
         Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
     }
 
-    /// The cluster that begins with the file's state, brought to `point`.
+    /// Derives the new cluster from the file's state, advanced to `point`.
     fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, First), RestoreFailed> {
         let Point { index, term, revision, compacted, .. } = *point;
         let after = Founding { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
         let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
-        // Entries that make no revision make another state all the same.
+        // Include the index, because entries can change the state without creating a revision.
         let archive = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
         let origin = Origin {
             how: How::Restored { archive },
@@ -155,7 +155,7 @@ pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// A log that begins behind an entry, in which nothing stands and nobody has voted.
+/// Creates an empty log that starts after `base` and has no vote.
 pub(super) fn make_log(folder: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
     let options = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id, must_exist: false };
     let (mut log, _) = LogStore::open(RealIo::new(folder), options)?;

@@ -1,9 +1,10 @@
-//! Increments: entries that were applied behind an archive, and how they are applied to it again, up to a point.
+//! Incremental backups: entries applied after a snapshot, which a restore replays up to a chosen point.
 //!
 //! ```text
 //! `CNCLVINC`, u32 version, u32 length, conclave.admin.v1.LogResponse, SHA-256 of all in front
 //! ```
-//! A file holds any number of them, one behind the other. They may overlap, and leave no gap.
+//!
+//! A file holds any number of concatenated increments. They may overlap but must leave no gap.
 
 use std::{
     fs::File,
@@ -26,7 +27,7 @@ use crate::{
 
 const MAGIC: &[u8; 8] = b"CNCLVINC";
 const VERSION: u32 = 1;
-/// Above two entries of the largest size.
+/// Maximum increment size. Fits two maximum-size entries.
 pub const MAX_INCREMENT_BYTES: u64 = 2 * crate::types::MAX_ENTRY_BYTES as u64 + (16 << 20);
 
 /// Why increments are not applied.
@@ -46,24 +47,24 @@ pub enum BadIncrement {
     Short(Revision),
 }
 
-/// Where applying ends.
+/// Where replay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
     End,
-    /// With the entry that makes it.
+    /// After the entry that creates this revision.
     Revision(Revision),
-    /// In front of the first entry that was proposed later, by its member's clock; milliseconds since 1970.
+    /// Before the first entry proposed after this Unix time in milliseconds, by the proposer's clock.
     Time(i64),
 }
 
-/// A file of increments, and how far to go in it.
+/// A file of increments and the point at which replay stops.
 #[derive(Clone, Debug)]
 pub struct Increments {
     pub file: PathBuf,
     pub until: Until,
 }
 
-/// What a member answered, as it is stored.
+/// Encodes a member's response as a stored increment.
 #[must_use]
 pub fn encode_increment(answer: &admin::LogResponse) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
@@ -77,7 +78,7 @@ pub fn encode_increment(answer: &admin::LogResponse) -> Vec<u8> {
 /// Reads one increment.
 ///
 /// # Errors
-/// If it is not sound, or of a later version.
+/// Fails if it is corrupt or from a later version.
 pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadIncrement> {
     let mut next = |length: u64| {
         let mut bytes = Vec::new();
@@ -113,16 +114,16 @@ fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry)
     Ok(Committed { index: LogIndex(index), term: Term(term), entry, membership })
 }
 
-/// The new entries of an increment, and the revision that the cluster had after the last, if the increment says it.
+/// A callback for an increment's new entries and, if recorded, the revision after the last one.
 type Each<'e> = dyn FnMut(Vec<Committed>, Option<Revision>) -> Result<ControlFlow<()>, BadIncrement> + 'e;
 
 impl Increments {
-    /// Judges all of the file.
+    /// Validates the entire file.
     pub(super) fn check(&self, archive: &ArchiveMeta) -> Result<(), BadIncrement> {
         self.read(archive, &mut |_, _| Ok(ControlFlow::Continue(())))
     }
 
-    /// Applies them to the state of the archive, by the code that applied them first.
+    /// Replays the increments onto the snapshot's state, using the normal apply code.
     pub(super) fn apply(&self, archive: &ArchiveMeta, state: &mut State) -> Result<(), BadIncrement> {
         state.set_watched(false);
         state.set_recipients(Recipients::None);
@@ -146,7 +147,7 @@ impl Increments {
         }
     }
 
-    /// How many of them can be applied without going too far.
+    /// Returns how many entries can be applied without passing the target.
     fn due(&self, entries: &[Committed], at: Revision) -> usize {
         let proposed = |one: &Committed| Some(one.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
         match self.until {

@@ -1,40 +1,42 @@
-//! A new cluster out of an old one's state: from a backup or etcd's file ([`Restore`]), or from the last member that is left
-//! ([`Recovery`]). Both work on a folder in which no member runs.
+//! Creates a new cluster from a backup or etcd snapshot ([`Restore`]), or from the last surviving member
+//! ([`Recovery`]). Both work offline on a data directory.
 //!
-//! It promises that what comes out is another cluster with the same keys: new ids, so that no member of the old one is ever
-//! taken for one of the new; and, unless asked otherwise, later revisions and no history, so that no client that knew the
-//! old one can go on silently from what is not there any more.
+//! The new cluster has the same keys but new IDs, so an old member is never mistaken for a new one. By default it also
+//! has higher revisions and no history, so old clients cannot silently resume from state that no longer exists.
 //!
-//! *Invariants*
-//! - *Nothing is written of a file that is not sound and understood to its last byte* ([`Source`]; `restore` in the
-//!   test crate: cuts all along the file, flipped bits at random places, newer levels).
-//! - *A folder is a member's as a whole or not at all*, whatever call the process dies in: from the first change to the
-//!   last it holds the file `unfinished` (`datadir`; the test crate kills both works at each call that changes a file).
-//! - *Members that were restored together agree*, and no others: the ids come from the initial cluster, the token, the
-//!   bytes of the archive and the revision that it begins with ([`Origin::token`](crate::node::datadir::Origin::token);
+//! # Invariants
+//!
+//! - *Nothing is written unless the entire file is valid and understood* ([`Source`]; `restore` in the test crate
+//!   covers truncation, bit flips and newer levels).
+//! - *A data directory is either complete or unusable* after a crash at any point. It contains the file `unfinished`
+//!   from the first change to the last (`datadir`; the test crate kills both operations at every call that changes a
+//!   file).
+//! - *Only members restored from the same inputs form a cluster.* IDs derive from the initial cluster, the token, the
+//!   snapshot's bytes and the starting revision ([`Origin::token`](crate::node::datadir::Origin::token);
 //!   `tests::ids_come_from_all_that_the_state_depends_on`).
-//! - *Every record is carried, named as dropped, or replaced*, by a match that a new kind of record does not pass
-//!   (`state::fate`).
-//! - *Nothing that this member holds is lost*: a recovery applies its log to the end, also what may not be committed.
-//! - *One decoder*: the file is read by the room `snapshot`, put in by `state::install`, log and folder are made by the code
-//!   of a start.
+//! - *Every record is explicitly kept, dropped or replaced*, by an exhaustive match (`state::fate`).
+//! - *Recovery loses none of this member's data.* It applies the entire log, including possibly uncommitted entries.
+//! - *There is one decoder.* `snapshot` reads the file, `state::install` installs it, and the start-up code creates the
+//!   log and directory.
 //!
-//! *Life of a restore*
-//! 1. All of the file is read and judged; the ids follow from it.
-//! 2. The folder is made, with `unfinished` in it. The file is read and judged again while it is put into a store.
-//! 3. [`Increments`] are applied, if there are any. The state becomes the new cluster's in one batch; a log is made that begins
-//!    behind its last entry.
-//! 4. The identity is written, `unfinished` goes. The first start asks all other members, as any first start does: an
-//!    emptied member that is restored again beside running ones is turned away.
+//! # Restore steps
 //!
-//! *Life of a recovery*
-//! 1. The folder is opened as a start would open it. Whoever calls asks the other members, which must not answer.
-//! 2. `unfinished` is written, with the ids drawn. The rest of the log is applied; the state becomes the new cluster's.
-//! 3. A new log is made beside the old one and takes its place; the old one stands aside. The identity is exchanged.
+//! 1. Validate the entire file and derive the IDs.
+//! 2. Create the directory with `unfinished` in it. Validate the file again while loading it into a store.
+//! 3. Apply any [`Increments`]. Convert the state to the new cluster in one batch, and create a log that starts after
+//!    its last entry.
+//! 4. Write the identity and remove `unfinished`. The first start checks with all other members as usual, so a wiped
+//!    member that is restored again next to running ones is rejected.
 //!
-//! *Not here*: who asks the other members (`conclavectl recover`), where backups lie, progress bars.
+//! # Recovery steps
 //!
-//! References: etcd's `etcdutl/snapshot/v3_snapshot.go` and `--force-new-cluster` for what users expect.
+//! 1. Open the directory as start-up would, and check that the old cluster is dead.
+//! 2. Write `unfinished` with newly generated IDs. Apply the rest of the log and convert the state to the new cluster.
+//! 3. Create a new log, swap it in and quarantine the old one. Replace the identity.
+//!
+//! The `conclavectl recover` command, backup locations and progress bars are out of scope.
+//!
+//! References: etcd's `etcdutl/snapshot/v3_snapshot.go` and `--force-new-cluster` for the behavior that users expect.
 
 mod file;
 mod increment;

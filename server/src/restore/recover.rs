@@ -1,4 +1,4 @@
-//! The last member of a cluster becomes the first of a new one, in its own folder.
+//! Converts a cluster's last surviving member, in place, into the first member of a new cluster.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -20,10 +20,10 @@ use crate::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-/// Log that is read and applied at a time.
+/// Log bytes read and applied per batch.
 const PIECE_BYTES: u64 = 4 << 20;
 
-/// Why a member does not become a new cluster's.
+/// Why a recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverFailed {
     #[error(transparent)]
@@ -46,7 +46,7 @@ pub enum RecoverFailed {
     Make(#[from] RestoreFailed),
 }
 
-/// A locked folder of a stopped member, whose cluster is to be left behind.
+/// The locked data directory of a stopped member whose cluster is being abandoned.
 pub struct Recovery {
     work: Work,
     members: Vec<Member>,
@@ -56,15 +56,15 @@ pub struct Recovery {
 }
 
 enum Work {
-    /// Nothing was decided yet.
+    /// Recovery has not started.
     Fresh(Box<Halted>),
-    /// An attempt was interrupted before the new log was in its place.
+    /// An attempt was interrupted before the new log was installed.
     Begun(Box<Halted>, Successor),
-    /// All that is left is to give the folder its new identity.
+    /// Only the new identity remains to be written.
     Last(Box<DataDir>, Successor),
 }
 
-/// What was made.
+/// The result of a recovery.
 #[derive(Clone, Debug)]
 pub struct Recovered {
     pub cluster: ClusterId,
@@ -73,11 +73,11 @@ pub struct Recovered {
 }
 
 impl Recovery {
-    /// Opens the folder as a start would: a torn tail is cut, an archive that was due is put in, what is known to be
-    /// committed is applied, so that the newest addresses of the others are known. Nothing else is changed.
+    /// Opens the data directory as start-up would: truncates an incomplete write, installs a pending snapshot, and
+    /// applies committed entries to get the latest peer addresses. Changes nothing else.
     ///
     /// # Errors
-    /// If it is in use, no member's, or what a start would refuse.
+    /// Fails if the directory is in use, holds no member, or would be rejected at start-up.
     pub fn open(path: &Path) -> Result<Self, RecoverFailed> {
         let (dir, successor) = DataDir::open_to_recover(path)?;
         let old = dir.identity().clone();
@@ -106,25 +106,25 @@ impl Recovery {
         Ok(Self { work, members, old, checked: successor.is_some() })
     }
 
-    /// Who the member was.
+    /// Returns the member's old identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.old
     }
 
-    /// An interrupted attempt is finished, with what it decided.
+    /// Returns whether this resumes an interrupted attempt, whose decisions are kept.
     #[must_use]
     pub fn is_begun(&self) -> bool {
         !matches!(self.work, Work::Fresh(_))
     }
 
-    /// The members of the old cluster, as far as this one knows; none where that was asked before.
+    /// Returns the known members of the old cluster. Empty if only the final step remains.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The last entry of the log, and the one that the state has come to.
+    /// Returns the last log index and the applied index.
     #[must_use]
     pub fn standing(&self) -> Option<(LogIndex, LogIndex)> {
         match &self.work {
@@ -144,11 +144,11 @@ impl Recovery {
         Ok(peers)
     }
 
-    /// Makes it the only member of a new cluster. All that its log holds is applied, also what it does not know to be
-    /// committed: an acknowledged write may be among it.
+    /// Makes this the only member of a new cluster. Applies the entire log, because entries not known to be committed
+    /// may include acknowledged writes.
     ///
     /// # Errors
-    /// If the process dies or this fails, the folder is one that no member starts in; it can be done again.
+    /// If recovery fails or crashes partway, no member can start in the directory until it is repeated.
     pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
         if !self.checked {
             self.check_peers(&BTreeMap::new())?;
@@ -179,7 +179,7 @@ impl Recovery {
         finish(dir, successor, &self.old, Some((base, at)))
     }
 
-    /// Ids that nobody had: something random is in them.
+    /// Generates new random IDs.
     fn successor(&self, bump: u64) -> Successor {
         let incarnation = rand::random();
         let urls = urls_of(&self.members, &[self.old.member]);
@@ -188,12 +188,12 @@ impl Recovery {
     }
 }
 
-/// Where a member is reached that has one of these ids: its old one, or already its new one.
+/// Returns the peer URLs of the member with one of these IDs (its old or new one).
 fn urls_of(members: &[Member], ids: &[MemberId]) -> Vec<String> {
     members.iter().find(|member| ids.contains(&member.id)).map(|member| member.peer_urls.clone()).unwrap_or_default()
 }
 
-/// What the log holds and the state does not, up to this entry.
+/// Applies unapplied log entries up to `last`.
 fn apply_to(halted: &mut Halted, last: LogIndex) -> Result<(), RecoverFailed> {
     let end = last.next();
     let mut next = halted.state.applied().0.next();
@@ -206,7 +206,7 @@ fn apply_to(halted: &mut Halted, last: LogIndex) -> Result<(), RecoverFailed> {
     Ok(())
 }
 
-/// Gives the folder to the successor.
+/// Gives the data directory its new identity.
 fn finish(
     dir: DataDir,
     successor: Successor,
@@ -216,7 +216,7 @@ fn finish(
     let mut identity =
         Identity { initialised: true, ..Identity::new(successor.cluster, successor.member, successor.incarnation) };
     if old.incarnation == successor.incarnation {
-        // It was done but for taking the mark away.
+        // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
         let (base, at) = match stands {

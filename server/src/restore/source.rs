@@ -1,4 +1,4 @@
-//! The file that a restore begins with: an archive, or etcd's.
+//! The input of a restore: a Conclave or etcd snapshot.
 
 use std::{
     fs::File,
@@ -18,10 +18,10 @@ use crate::{
     types::ClusterId,
 };
 
-/// A file of either kind, of which every byte was judged.
+/// A fully validated snapshot file of either format.
 pub struct Source {
     pub held: Held,
-    /// Of the cluster that it is of, if it is etcd's.
+    /// The old cluster's members. Set only for an etcd snapshot.
     pub members: Vec<Member>,
     path: PathBuf,
     file: Kind,
@@ -33,7 +33,8 @@ enum Kind {
 }
 
 impl Source {
-    /// `bare`: it may lack the digest at its end. `progress` is told how many bytes of how many are done.
+    /// Validates a file. With `bare`, the trailing digest is optional. `progress` receives the completed and total
+    /// bytes.
     ///
     /// # Errors
     /// See [`BadFile`].
@@ -65,7 +66,7 @@ impl Source {
         })
     }
 
-    /// Reads it again, into an empty store. Without `history` that may be left out.
+    /// Reads the file again into an empty store. History may be skipped unless `history` is set.
     pub(super) fn load(
         &mut self,
         engine: Engine,
@@ -87,7 +88,7 @@ impl Source {
             state.install_piece(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
             Ok(())
         })?;
-        // Not even the same state under other bytes: what was checked is what is put in.
+        // The installed bytes must be exactly those that were validated.
         if again != self.held {
             return Err(BadFile::Inconsistent { path: self.path.clone(), what: "it was changed while it was read" });
         }

@@ -1,4 +1,4 @@
-//! Backups and folders that are made by hand, and what becomes of them.
+//! Tests restore and recovery on synthetic backups and data directories.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -56,8 +56,7 @@ fn committed(index: u64, kind: Kind) -> Committed {
     Committed { index: LogIndex(index), term: Term(3), entry: Some(entry(kind)), membership: false }
 }
 
-/// A history with everything that there is a table for: versions, deletions, a compaction, a lease of which a part is
-/// left, alarms, an agreed version.
+/// Returns a history with key versions, deletions, a compaction, a lease and an alarm.
 fn commands() -> Vec<Kind> {
     let grant = |id| Kind::LeaseGrant(entry::LeaseGrant { ttl_ms: 600_000, id });
     let alarm = |member, kind| Kind::Alarm(entry::Alarm { r#type: kind, member, raised: true });
@@ -160,7 +159,7 @@ fn state_in(folder: &Path) -> State {
     State::open(Engine::open(&folder.join("kv"), &EngineOptions::default()).unwrap())
 }
 
-/// Key, value and lease of all, with what they were made at.
+/// Returns every key with its value, lease, modification revision and version.
 fn keys(state: &State) -> Vec<(Bytes, Bytes, i64, i64, i64)> {
     let view = state.read_view();
     let mut found = Vec::new();
@@ -214,7 +213,7 @@ fn the_same_keys_in_another_cluster() {
     drop(log);
 }
 
-/// A watch may start at the revision with which the cluster began, and nothing happened in it.
+/// A watch may start at the new cluster's first revision, which has no events.
 #[test]
 fn who_knew_the_old_cluster_is_told() {
     let bench = Bench::new();
@@ -255,7 +254,7 @@ fn ids_come_from_all_that_the_state_depends_on() {
     assert_eq!((first.cluster, &first.members), (second.cluster, &second.members));
     assert_ne!(first.member, second.member);
     assert_eq!(hash(&state_in(&bench.path("a"))), hash(&state_in(&bench.path("b"))));
-    // The same archive without its end is the same.
+    // The trailer does not affect the IDs.
     fs::write(bench.path("bare"), &bench.bare).unwrap();
     let bare = Restore { file: bench.path("bare"), bare: true, data_dir: bench.path("c"), ..restore.clone() };
     assert_eq!(run(&bare).unwrap().cluster, first.cluster);
@@ -276,7 +275,7 @@ fn ids_come_from_all_that_the_state_depends_on() {
     }
 }
 
-/// Conclave's own modes of starting know a restored folder, and its first start as such.
+/// All start modes accept a restored directory and treat it as a first start.
 #[test]
 fn a_restored_member_is_the_one_that_its_flags_name() {
     let bench = Bench::new();
@@ -298,12 +297,12 @@ fn a_restored_member_is_the_one_that_its_flags_name() {
     for mode in [Mode::FoundThis, resume(Some(OLD))] {
         assert!(matches!(Node::open(config(mode, "another")), Err(StartError::Unexpected { .. })));
     }
-    // What was restored is not made anew when it is lost before the first start.
+    // A restored log that is lost before the first start is not recreated.
     fs::remove_dir_all(bench.path("data/log")).unwrap();
     assert!(matches!(Node::open(config(Mode::Found, "t")), Err(StartError::DataDir(DataDirError::Incomplete { .. }))));
 }
 
-/// Every block's beginning and what is around it, and bits at random places: nothing is even created.
+/// Tries truncations and random bit flips. Not even the directory may be created.
 #[test]
 fn a_damaged_file_is_refused_before_anything_is_written() {
     let bench = Bench::new();
@@ -330,7 +329,7 @@ fn a_damaged_file_is_refused_before_anything_is_written() {
         longer.push(0);
         refused(&longer, bare, "a byte more");
     }
-    // Without its end it is taken only if that is asked for.
+    // A file without a trailer is accepted only with `bare`.
     refused(&bench.bare, false, "no end");
     run(&bench.restore("data")).unwrap();
 }
@@ -363,10 +362,10 @@ fn a_folder_with_something_in_it_is_left_alone() {
     fs::write(bench.path("foreign/archive"), "x").unwrap();
     let error = run(&bench.restore("foreign")).unwrap_err();
     assert!(matches!(error, RestoreFailed::Folder(DataDirError::NotOurs { .. })), "{error}");
-    // One that is there and empty is taken, as the root of a volume is.
+    // An existing empty directory, such as a volume root, is accepted.
     fs::create_dir_all(bench.path("empty/lost+found")).unwrap();
     run(&bench.restore("empty")).unwrap();
-    // Who is not in the cluster is told before anything is read into a folder.
+    // An unknown member name is rejected before anything is written.
     let error = run(&Restore { name: "m9".to_owned(), ..bench.restore("none") }).unwrap_err();
     assert!(matches!(error, RestoreFailed::Members(_)) && !bench.path("none").exists(), "{error}");
     let error = run(&Restore { bump: u64::MAX, ..bench.restore("none") }).unwrap_err();
@@ -471,7 +470,7 @@ fn a_member_that_never_ran_is_not_recovered() {
     assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Empty)));
 }
 
-/// What is not kept as it is lies in the families that are rewritten; history is in no other.
+/// Dropped and replaced records occur only in the rewritten families, and history only in its own families.
 #[test]
 fn every_record_has_a_fate() {
     let state = old_state();
@@ -491,7 +490,7 @@ fn every_record_has_a_fate() {
     assert!(seen.len() >= 10, "{seen:?}");
 }
 
-/// The file's form never changes: what was written by this version is read by every later one.
+/// The format is stable: every later version must read this file.
 #[test]
 fn golden_identity_of_a_restored_member() {
     let folder = tempfile::tempdir().unwrap();
@@ -523,7 +522,7 @@ fn golden_increment() {
     }
 }
 
-/// The alarm of the old cluster refuses the put once more, as it did.
+/// On replay, the old cluster's alarm rejects the put again.
 #[test]
 fn increments_must_go_on_from_their_archive() {
     let (bench, old) = (Bench::new(), old_state().read_view());

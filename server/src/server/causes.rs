@@ -1,9 +1,9 @@
-//! Why a member does not start, or is no member any more.
+//! Failures that prevent a member from starting or remaining in its cluster.
 
 use crate::{failure::Failure, node, types::MemberId};
 
 impl Failure {
-    /// Another member knows this one under another incarnation.
+    /// A peer has recorded a different incarnation for this member.
     pub(super) fn emptied(by: u64, known: u64) -> Self {
         Self {
             code: node::EXIT_IDENTITY,
@@ -17,7 +17,7 @@ impl Failure {
         }
     }
 
-    /// This member was removed, as another one says.
+    /// A peer reports that this member was removed.
     pub(super) fn removed(member: MemberId, by: MemberId) -> Self {
         let text = format!(
             "member {:x} says: the member has been permanently removed from the cluster. Its data was kept. Its id {:x} never \
@@ -27,17 +27,17 @@ impl Failure {
         Self { code: node::EXIT_REMOVED, cause: "removed", text }
     }
 
-    /// A removed member is no danger to anybody, and may end in order; any other failure ends it at once.
+    /// Returns `Ok` for a removal, which allows a graceful stop. Other failures stop the member immediately.
     pub(super) fn unless_removed(self) -> Result<Option<Self>, Self> {
         if self.code == node::EXIT_REMOVED { Ok(Some(self)) } else { Err(self) }
     }
 
-    /// What this member was given does not go with what is there.
+    /// The member's configuration conflicts with existing state.
     pub(super) fn refused(text: String) -> Self {
         Self { code: node::EXIT_IDENTITY, cause: "identity-mismatch", text }
     }
 
-    /// A newcomer's id has run before, with another folder.
+    /// A joining member's ID has already run with a different data directory.
     pub(super) fn taken(member: MemberId) -> Self {
         let text = format!(
             "the member with these peer URLs, {:x}, has run before with another data folder, and must not run again with \
@@ -47,7 +47,7 @@ impl Failure {
         Self { code: node::EXIT_IDENTITY, cause: "disk-emptied", text }
     }
 
-    /// The cluster expects nobody with these peer URLs.
+    /// The cluster has no member with these peer URLs.
     pub(super) fn unexpected(own: &str, members: &str) -> Self {
         let text = format!(
             "no member of the cluster has the peer URLs {own}: add it first (`etcdctl member add NAME --peer-urls={own}`). \

@@ -1,4 +1,4 @@
-//! One connection: HTTP/2 or HTTP/1 by its first bytes, until it ends or the member stops.
+//! Serves one connection as HTTP/2 or HTTP/1, chosen by its first bytes, until it closes or the member stops.
 
 use std::{
     convert::Infallible,
@@ -41,53 +41,52 @@ use crate::{
     watch::Crowd,
 };
 
-/// What a client may send before the server has read it: half of the largest request a stream, so that large requests
-/// flow without a stop, and as much as two of the largest requests over all streams of a connection.
+/// Flow control windows. A stream gets half of the largest request, so that large requests do not stall, and a
+/// connection gets two such requests.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 
-/// What hyper may hold of one stream beyond what flow control lets out. Chunks are up to 64 KiB.
+/// Bytes that hyper may buffer per stream beyond the flow control window. Chunks are up to 64 KiB.
 const SEND_BUFFER: usize = 128 * 1024;
 
-/// How long a client that was told goodbye may take to close its end.
+/// How long a client may take to close its end after a graceful shutdown.
 const GOODBYE: Duration = Duration::from_secs(1);
 
-/// How connections are kept.
+/// Connection settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
     pub(super) http2: Http2,
     pub(super) max_concurrent_streams: u32,
-    /// A client that pings more often is sent away.
+    /// Minimum ping interval. A client that pings more often is disconnected.
     pub(super) min_ping_time: Duration,
     pub(super) keepalive_interval: Option<Duration>,
     pub(super) keepalive_timeout: Duration,
-    /// How long a new connection may take to say what it speaks, and a request to send its headers. A connection costs
-    /// memory, so those that say nothing must not stay.
+    /// Timeout for a connection's first bytes and for request headers, so that silent connections cannot hold memory.
     pub(super) headers: Duration,
-    /// Largest headers taken: grpc-go's clients send a few hundred bytes, tokens included.
+    /// Maximum header size. grpc-go clients send a few hundred bytes, including tokens.
     pub(super) header_bytes: u32,
-    /// Streams that a client may open and reset before the server has looked at them (CVE-2023-44487).
+    /// Maximum streams that a client may open and reset before the server handles them (CVE-2023-44487).
     pub(super) pending_resets: usize,
-    /// Streams that the server may have to reset for what the client did (CVE-2025-8671).
+    /// Maximum streams that the server resets because of client errors (CVE-2025-8671).
     pub(super) error_resets: usize,
 }
 
-/// What a connection's requests go to.
+/// The handlers for a connection's requests.
 pub(super) struct Service {
-    /// Nothing on ports that are not for clients.
+    /// `None` on ports that do not serve gRPC clients.
     pub(super) api: Option<Rc<Api>>,
-    /// Nothing if there is none, or if HTTP has a port of its own that is not this one.
+    /// `None` if the gateway is disabled or HTTP is served on another port.
     pub(super) gateway: Option<Gateway>,
     pub(super) http: Http,
     pub(super) face: Face,
 }
 
 impl Service {
-    /// Where a connection comes from, if that is of interest.
+    /// Returns the connection's remote address, if needed.
     pub(super) fn origin(&self, wire: &Wire) -> Option<Origin> {
         let (Wire::Plain(stream) | Wire::Tls(stream, _) | Wire::Either(stream, _)) = wire else { return None };
         let Stream::Network(stream) = stream else { return None };
-        // On a port of HTTP alone the gateway asks the services of another port, which may want to know.
+        // On an HTTP-only port, the services behind the gateway may need it.
         let wanted = self.api.as_ref().is_none_or(|api| api.wants_origin());
         wanted
             .then(|| stream.peer_addr().ok())
@@ -104,7 +103,7 @@ impl Service {
         if let Some(origin) = origin {
             request.extensions_mut().insert(origin);
         }
-        // Boxed, so that the calls that come all the time are not as large as these.
+        // Box the rare cases to keep the common future small.
         match (&self.api, &self.gateway) {
             (Some(api), _) if for_grpc(&request) => Rc::clone(api).call(request, Some(appetite)).await,
             (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
@@ -117,32 +116,35 @@ impl Service {
     }
 }
 
-/// etcd gives whatever comes over HTTP/2 to gRPC, with TLS only what is gRPC's; plain GETs and what is for the gateway are
-/// answered always, which harms nobody.
+/// Returns whether to route the request to gRPC.
+///
+/// etcd routes all plaintext HTTP/2 to gRPC, but only gRPC requests under TLS. Conclave always serves plain GETs and
+/// gateway paths as HTTP, which is harmless.
 pub(super) fn for_grpc<B>(request: &Request<B>) -> bool {
     let plain = || request.method() == Method::GET || gateway::is_path(request.uri().path());
     request.version() == Version::HTTP_2 && (api::is_grpc(request.headers()) || !plain())
 }
 
-/// A connection as it came in.
+/// An accepted connection.
 pub(super) enum Wire {
     Plain(Stream),
-    /// A handshake comes first.
+    /// Starts with a TLS handshake.
     Tls(Stream, Arc<tls::Server>),
     /// The first byte decides between the two.
     Either(Stream, Arc<tls::Server>),
-    /// Somebody else took TLS off it, and passes on what is inside.
+    /// A stream whose TLS was terminated elsewhere.
     Inside(DuplexStream),
 }
 
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-/// Bytes with TLS taken off, or of a socket in the file system. Plain connections are served without this detour.
+/// A TLS stream or Unix socket. Plain TCP avoids this indirection.
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl Wire {
-    /// Serves it to its end; `call` answers each request, and finds [`tls::Shown`] among its extensions if there was TLS.
+    /// Serves the connection until it closes. `call` handles each request, which has a [`tls::Shown`] extension if TLS
+    /// is used.
     pub(super) async fn serve<F, R>(self, call: F, settings: Settings, ending: Ending) -> Ended
     where
         F: Fn(Request<Incoming>) -> R + Unpin,
@@ -190,15 +192,15 @@ where
     let (first, is_http2) = tokio::time::timeout(settings.headers, first_bytes(&mut stream)).await??;
     let stream = Resumed { first, stream };
     let crowd = Crowd::default();
-    // Boxed here, or it would be moved about, and room kept for it twice.
+    // Box the future here to avoid moving it and reserving its space twice.
     let call = move |mut request: Request<Incoming>| {
-        // Other calls need not pay for it.
+        // Only calls that can watch need this extension.
         if api::is_watch(&request) || gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(crowd.clone());
         }
         Box::pin(call(request))
     };
-    // hyper's are boxed, or every connection would be as large as the largest of the three.
+    // Box hyper's futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
         return Box::pin(speak_http1(stream, call, settings, ending)).await;
     }
@@ -309,7 +311,7 @@ where
     Ok(())
 }
 
-/// Carries on both ways what is no HTTP any more, until the inner side has said all. `first`: what came already.
+/// Relays an upgraded connection both ways until the inner side closes. `first` holds bytes already read.
 async fn relay<S>(stream: &Gathered<S>, first: &[u8], inside: DuplexStream, ending: Ending) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -317,7 +319,7 @@ where
     let (mut answers, mut requests) = tokio::io::split(inside);
     let (mut heard, mut said) = (stream.clone(), stream.clone());
     let inward = async {
-        // If nobody inside listens any more, what was said there is still on its way out.
+        // Ignore errors: the inner side's output must still be sent after it stops reading.
         let _ = requests.write_all(first).await;
         let _ = tokio::io::copy(&mut heard, &mut requests).await;
         let _ = requests.shutdown().await;
@@ -333,21 +335,21 @@ where
     run(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, ending).await
 }
 
-/// What ends connections in order.
+/// Signals that close connections gracefully.
 #[derive(Clone)]
 pub(super) struct Ending {
     pub(super) stopping: Receiver<bool>,
-    /// Clients are sent away. Who comes while it is so stays: it may be the operator who takes it back.
+    /// Disconnects existing clients. Connections opened during a drain stay, so that an operator can cancel it.
     pub(super) draining: Receiver<bool>,
 }
 
 impl Ending {
-    /// For who is never drained.
+    /// For connections that are never drained.
     pub(super) fn only(stopping: Receiver<bool>) -> Self {
         Self { draining: stopping.clone(), stopping }
     }
 
-    /// It is waited for in a task of its own: whoever polls a watch channel takes a lock that all connections share, and a
+    /// Waits in a separate task, because polling a watch channel takes a lock shared by all connections, and a
     /// connection is polled for every call.
     async fn begins_aside(self) {
         let mut aside = JoinSet::new();
@@ -357,7 +359,7 @@ impl Ending {
 
     async fn begins(mut self) {
         self.draining.mark_unchanged();
-        // A sender that is gone means that the member is gone with it.
+        // A dropped sender means that the member has stopped.
         tokio::select! {
             biased;
             _ = self.stopping.wait_for(|stopping| *stopping) => {}
@@ -366,9 +368,10 @@ impl Ending {
     }
 }
 
-/// Polls a connection to its end; when the member goes, tells it to finish what is under way and take nothing new. What the
-/// client sends until it has heard that is read and dropped: a socket that is closed over unread bytes resets the connection
-/// (RFC 1122, 4.2.2.13), and the client may lose the answers that were on their way to it.
+/// Polls a connection until it closes. On shutdown, it finishes active calls and accepts no new ones.
+///
+/// Remaining input is then discarded, because closing a socket with unread bytes resets the connection (RFC 1122,
+/// 4.2.2.13) and the client could lose responses in flight.
 async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
     mut poll: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
@@ -392,7 +395,7 @@ async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     outcome
 }
 
-/// Reads until it is clear what the client speaks. What was read goes with the answer.
+/// Reads until the protocol is known. Returns the bytes read and whether it is HTTP/2.
 async fn first_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Bytes, bool)> {
     // A client's preface comes with its settings, together about 100 bytes.
     let mut first = BytesMut::with_capacity(512);
@@ -410,7 +413,7 @@ async fn first_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Bytes
     }
 }
 
-/// The tasks of HTTP/2 streams, a call each, stay on the thread of their connection.
+/// An executor that keeps each call's task on its connection's thread.
 #[derive(Clone)]
 struct LocalExecutor(UnderWay);
 
@@ -478,11 +481,11 @@ mod tests {
         const JSON: &str = "application/json";
         for (version, method, path, content, expected) in [
             (Version::HTTP_2, Method::POST, "/etcdserverpb.KV/Range", GRPC, true),
-            // It says what is wrong with them.
+            // The gRPC layer reports the error in these.
             (Version::HTTP_2, Method::GET, "/etcdserverpb.KV/Range", GRPC, true),
             (Version::HTTP_2, Method::POST, "/etcdserverpb.KV/Range", JSON, true),
             (Version::HTTP_2, Method::GET, "/health", JSON, false),
-            // What `curl` sends with TLS.
+            // `curl` sends these over TLS.
             (Version::HTTP_2, Method::POST, "/v3/kv/range", JSON, false),
             (Version::HTTP_2, Method::OPTIONS, "/v3/kv/range", JSON, false),
             (Version::HTTP_11, Method::POST, "/v3/kv/range", JSON, false),

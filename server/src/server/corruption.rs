@@ -1,11 +1,11 @@
-//! Comparing the members: before this one serves (`InitialCorruptCheck`), now and then as leader (`--corrupt-check-time`),
-//! and at the last compaction (`CompactHashCheck`). Off unless asked for, as in etcd, for each comparison reads the whole
-//! key space of every member.
+//! Compares the members' data at start-up (`InitialCorruptCheck`), periodically on the leader (`--corrupt-check-time`),
+//! and at the last compaction (`CompactHashCheck`). As in etcd, these checks are off by default, because each reads
+//! every member's entire key space.
 //!
-//! A member is asked on its peer port for its hash at a revision (`/members/hashkv`, see `http`). What differs raises the
-//! CORRUPT alarm for whoever a majority of all members says is wrong, or for member 0 if there is none: from then on
-//! nobody takes writes, and the named member stops serving (see `fence`). A member that does not answer, or is behind, is
-//! compared the next time.
+//! Each member reports its hash at a revision on its peer port (`/members/hashkv`, see `http`). A mismatch raises the
+//! CORRUPT alarm for members that differ from the majority, or for member 0 if there is no majority. All members then
+//! reject writes, and the named member stops serving (see `fence`). Unreachable or lagging members are compared next
+//! time.
 
 mod fence;
 mod verdict;
@@ -29,17 +29,17 @@ use crate::{
 };
 use verdict::{Sample, Verdict, judge};
 
-/// How long a member may take for its hash: etcd's request timeout is 7 s, and ten million keys take about as long.
+/// Timeout for a hash request. Hashing ten million keys takes about as long as etcd's 7 s request timeout.
 const ASK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Before a member serves: etcd's request timeout. Who does not answer by then is not waited for.
+/// Timeout for the start-up check (etcd's request timeout). Slower members are skipped.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(7);
-/// The longest answer that is read; a hash is far shorter.
+/// Maximum response size. Real responses are far smaller.
 const MAX_ANSWER: u64 = 4_096;
 
-/// Compares this member with the others before it serves anybody.
+/// Compares this member with the others before it serves clients.
 ///
 /// # Errors
-/// If others hold something else at the same revision, and it is this member that is wrong, or nobody knows.
+/// Fails if the data differs at the same revision and this member does not agree with a majority.
 pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &Config) -> Result<(), Failure> {
     if !config.checks.initial {
         return Ok(());
@@ -66,7 +66,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     }
 }
 
-/// Starts what is to be done now and then. To be called on a local set.
+/// Starts the periodic checks. Must be called within a `LocalSet`.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     fence::start(handle, tls, config);
     if !config.checks.periodic.is_zero() {
@@ -113,7 +113,7 @@ async fn look(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
             return false;
         }
         Verdict::Corrupt(members) => members,
-        // Nobody knows who is right: all of them, under the id that no member has.
+        // There is no majority. ID 0 raises the alarm for the entire cluster.
         Verdict::Unclear => vec![MemberId(0)],
     };
     for member in corrupt.into_iter().filter(|&member| !known.contains(&Alarm { kind: Kind::CORRUPT, member })) {
@@ -126,7 +126,7 @@ async fn look(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
     true
 }
 
-/// This member's hash and the others' at a revision (0: the current one). None: there is nobody to compare with, or no
+/// Compares the members' hashes at a revision (0 means current). Returns `None` if there is no other member or no local
 /// hash.
 async fn compare(
     handle: &Handle,
@@ -162,7 +162,7 @@ async fn compare(
     Some((own.revision, judge((me, Sample { hash: own.hash, compacted: own.compacted }), &samples)))
 }
 
-/// The hash of a member, at the first of its addresses that answers as that member.
+/// Fetches a member's hash from the first address at which that member responds.
 async fn ask(
     tls: &Dialer,
     urls: Vec<String>,

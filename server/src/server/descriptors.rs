@@ -1,6 +1,6 @@
-//! File descriptors: each connection takes one, and so do the store, the log and other members.
+//! Divides file descriptors among clients, peers, the store and the log.
 //!
-//! A process that has none left cannot accept, which clients would do to members if they could take all.
+//! Clients must not take them all, or the process could not accept peer connections.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{config::Config, places::Places};
 
-/// Held back beside the store's files: for members (256 connections each way at most), files that are being removed (256), probes
-/// and the log.
+/// Descriptors reserved in addition to the store's: for peers (at most 256 connections each way), files being removed
+/// (256), probes and the log.
 const OTHERS: u64 = 1024;
 
-/// Room for clients: as many as the operator wants, if there are descriptors for them.
+/// Returns the configured client connection limits, capped by the available descriptors.
 ///
-/// The process first takes all that it may have. Go does that for each program, so operators of etcd never had to, and a
-/// shell's usual limit of 1,024 would not last for a thousand clients.
+/// First raises the soft limit to the hard limit. Go does this automatically, so etcd operators never had to, and the
+/// usual 1,024 is too few for a thousand clients.
 pub(super) fn places_of_clients(config: &Config) -> Arc<Places> {
     let all = take_all();
     let wanted = config.limits.connections;
@@ -32,21 +32,21 @@ pub(super) fn places_of_clients(config: &Config) -> Arc<Places> {
     Places::new(wanted.min(left), config.limits.connections_per_address)
 }
 
-/// Room for connections of which each has another one behind it.
+/// Returns limits for proxied connections, which need two descriptors each.
 pub(super) fn places_of_pairs() -> Arc<Places> {
     let most = usize::try_from(left(take_all(), Some(0)) / 2).unwrap_or(usize::MAX);
     Places::new(most, most)
 }
 
-/// As many as this process may have.
+/// Raises the descriptor limit as far as allowed and returns it.
 fn take_all() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    // Who may not, goes on with what there is.
+    // Keep the current limit if this fails.
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
     if raised.is_ok() { limit.maximum } else { limit.current }.unwrap_or(u64::MAX)
 }
 
-/// Of all descriptors, those that clients may have: a quarter at least, or nobody could be served.
+/// Returns the descriptors available to clients: at least a quarter, so that some can always be served.
 fn left(all: u64, store: Option<u32>) -> u64 {
     let store = store.map_or(all / 2, u64::from);
     all.saturating_sub(store.saturating_add(OTHERS)).max(all / 4)

@@ -1,5 +1,4 @@
-//! What is done before the member starts because a flag insists on it: `--force-new-cluster`, `--memory-mlock`; and the
-//! warning that goes with `--unsafe-no-fsync`.
+//! Start-up actions for `--force-new-cluster` and `--memory-mlock`, and the warning for `--unsafe-no-fsync`.
 
 use rustix::mm::{MlockAllFlags, mlockall};
 
@@ -10,8 +9,8 @@ use crate::{
     restore::{RecoverFailed, Recovery},
 };
 
-/// How much later revisions become: more than any client of the old cluster can have seen, so that none goes on silently
-/// from what is not there any more. `conclavectl recover` has the same.
+/// The revision bump, as in `conclavectl recover`. It exceeds any revision that an old client can have seen, so that
+/// none silently resumes from lost state.
 const BUMP: u64 = 1_000_000_000;
 
 /// Makes the member the only one of a new cluster, unless its old cluster is alive. The flag has no effect on an empty
@@ -42,7 +41,7 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Locks what there is and what comes, page by page as it is used: all at once would be every thread's whole stack.
+/// Locks current and future pages on first use. Locking eagerly would commit every thread's entire stack.
 pub(super) fn memory(config: &Config) -> Result<(), Failure> {
     if config.forced.no_sync {
         tracing::warn!(

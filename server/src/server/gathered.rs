@@ -1,8 +1,8 @@
-//! What a connection says in one turn goes out in one write.
+//! Coalesces the output of one connection poll into one write.
 //!
-//! hyper hands over each message of more than 256 bytes by itself, and a write to a socket costs more than all
-//! else that a get needs. So what it writes is gathered here while the connection is polled, and sent when the poll is over
-//! ([`Gathered::send`]): nobody waits longer for it, for until then the thread does nothing else.
+//! hyper writes each message over 256 bytes separately, and a socket write costs more than the rest of a get. Output is
+//! therefore buffered during the poll and sent afterwards ([`Gathered::send`]). This adds no latency, because the
+//! thread does nothing else in between.
 
 use std::{
     cell::RefCell,
@@ -14,23 +14,23 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What may wait. More than that is written at once, and whoever writes waits for the client.
+/// Buffer capacity. Beyond it, data is written immediately and the writer waits for the client.
 const ROOM: usize = 64 * 1024;
 
-/// A buffer of at most this size is kept for the next turn; idle connections are many.
+/// Largest buffer kept between polls. Small, because there are many idle connections.
 const KEPT: usize = 4 * 1024;
 
-/// A connection with two holders: who speaks, and who sends.
+/// A buffered connection, shared by the protocol code and the loop that flushes it.
 pub(super) struct Gathered<S>(Rc<RefCell<Line<S>>>);
 
 struct Line<S> {
     stream: S,
     waiting: Vec<u8>,
-    /// Of that, what the stream has taken.
+    /// Bytes of `waiting` already written.
     taken: usize,
-    /// Something was written that the stream may hold back (TLS does).
+    /// The stream may still buffer written data, as TLS does.
     unflushed: bool,
-    /// What went wrong while nobody was there to be told.
+    /// An error from `send`, reported by the next operation.
     failure: Option<io::Error>,
 }
 
@@ -45,12 +45,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Gathered<S> {
         Self(Rc::new(RefCell::new(Line { stream, waiting: Vec::new(), taken: 0, unflushed: false, failure: None })))
     }
 
-    /// Sends what the last poll of the connection left here. If the client takes no more, the task is woken when it does.
+    /// Sends the data buffered by the last poll. If the stream blocks, the task is woken when it is writable.
     pub(super) fn send(&self, cx: &mut Context<'_>) {
         let line = &mut *self.0.borrow_mut();
         if let Poll::Ready(Err(failure)) = line.poll_send(cx) {
             line.failure = Some(failure);
-            // The next poll tells the connection.
+            // The next poll reports the error.
             cx.waker().wake_by_ref();
         }
     }
@@ -123,7 +123,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         true
     }
 
-    /// Nothing: it is flushed when the turn is over.
+    /// Only reports errors. Data is flushed after the poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(self.0.borrow_mut().told())
     }

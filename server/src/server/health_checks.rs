@@ -30,14 +30,14 @@ use crate::{
 use probe::Probe;
 use publish::Publication;
 
-/// Above it the first ones by key are made.
+/// Maximum number of checks. Beyond it, only the first in key order run.
 const MAX_CHECKS: i64 = 10_000;
-/// How often it is looked for keys that came or went.
+/// Polling interval for added and removed checks.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// A check that is being made.
+/// A running check.
 struct Running {
-    /// Of the key that asks for it.
+    /// The modification revision of the check's key.
     revision: i64,
     task: AbortHandle,
 }
@@ -48,7 +48,7 @@ impl Drop for Running {
     }
 }
 
-/// Starts them. To be called on a local set.
+/// Starts the health checks. Must be called within a `LocalSet`.
 pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>) {
     let (handle, allowed, counts) = (handle.clone(), Rc::from(allowed), Arc::clone(counts));
     tokio::task::spawn_local(async move {
@@ -76,7 +76,7 @@ pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>)
     });
 }
 
-/// The keys that ask for a check, as this member has them.
+/// Returns the keys that define checks, from the local view.
 fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     let view = handle.read_view();
     let (key, range_end) = (Bytes::from_static(CHECKS_PREFIX), state::behind(CHECKS_PREFIX));
@@ -89,7 +89,7 @@ fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect()
 }
 
-/// Asks again and again, until its key is gone.
+/// Probes repeatedly until the check's key is removed.
 async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<Checked>) {
     let key = kv.key.escape_ascii().to_string();
     let (probe, publication) = match Probe::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {

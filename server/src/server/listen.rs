@@ -1,4 +1,4 @@
-//! Who may come in, and the hand-over of accepted connections to the workers.
+//! Accepts connections within the limits and passes them to workers.
 
 use std::{
     future::Future,
@@ -21,18 +21,18 @@ use crate::{
     tls,
 };
 
-/// Most connections for metrics and for what other members ask by HTTP: scrapers, probes and members are few.
+/// Connection limit for metrics and peer HTTP. Scrapers, probes and members are few.
 const OTHER_CONNECTIONS: usize = 1024;
 
-/// How long accepting rests after it failed for want of descriptors or memory: trying again at once would only spin.
+/// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
 const REST: Duration = Duration::from_millis(100);
 
-/// For who is no client. No address takes all of them.
+/// Returns the limits for non-client connections. One address may use half.
 pub(super) fn places_of_others() -> Arc<Places> {
     Places::new(OTHER_CONNECTIONS, OTHER_CONNECTIONS / 2)
 }
 
-/// What counts as one address: of version 6, a host has a network of 64 bits to itself (RFC 4291, 2.5.1).
+/// Returns the key for per-address limits. IPv6 uses the /64 network, which one host may own (RFC 4291, 2.5.1).
 pub(super) fn household(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -40,7 +40,7 @@ pub(super) fn household(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A socket, and what takes TLS off its connections if there is any on them.
+/// A socket and its optional TLS acceptor.
 pub(super) struct Listener {
     pub(super) socket: Socket,
     pub(super) tls: Option<Arc<tls::Server>>,
@@ -49,12 +49,12 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// The same socket for somebody else.
+    /// Returns another handle to the same socket.
     pub(super) fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone(), tls_optional: self.tls_optional })
     }
 
-    /// A connection that came in through it.
+    /// Pairs an accepted stream with this listener's TLS mode.
     pub(super) fn wire(&self, stream: Stream) -> Wire {
         match &self.tls {
             None => Wire::Plain(stream),
@@ -64,7 +64,7 @@ impl Listener {
     }
 }
 
-/// Accepts until the door closes. A connection beyond the bound is closed at once, so that its client learns of it.
+/// Accepts until `closing` is set. Connections over the limit are closed immediately, so that their clients notice.
 pub(super) async fn accept(
     listener: Listener,
     workers: Arc<Workers>,
@@ -79,7 +79,7 @@ pub(super) async fn accept(
             workers.hand_over(listener.wire(stream), place);
         }
         Err(full) => {
-            // Said once when it begins, not for each connection refused.
+            // Log only the first of consecutive rejections.
             if refusing.replace(full) != Some(full) {
                 tracing::warn!(from = from.map(tracing::field::display), "refusing connections: {full}");
             }
@@ -92,7 +92,7 @@ pub(super) async fn accept(
         };
         match accepted {
             Ok((stream, from)) => let_in(stream, from),
-            // The client went before it was accepted.
+            // The client disconnected before it was accepted.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::warn!(error = %error, "cannot accept a connection");
@@ -100,8 +100,8 @@ pub(super) async fn accept(
             }
         }
     }
-    // Whoever waits when a socket closes is cut off, and cannot know whether its first call was done: those are still let
-    // in, and told goodbye.
+    // Closing the socket would reset queued connections, leaving their clients unsure whether the first call ran.
+    // Accept them and close them gracefully.
     for _ in 0..BACKLOG {
         let Ok((stream, from)) = listener.socket.accept_waiting() else { break };
         let_in(stream, from);
@@ -109,7 +109,7 @@ pub(super) async fn accept(
     Ok(())
 }
 
-/// Accepts and serves on this thread, until it is over. `answer` makes what answers the requests of one connection.
+/// Accepts and serves on this thread until `over` is set. `answer` creates each connection's request handler.
 pub(super) async fn serve_here<F, R>(
     listener: Listener,
     settings: Settings,
@@ -129,7 +129,7 @@ pub(super) async fn serve_here<F, R>(
             _ = over.wait_for(|over| *over) => break,
         };
         let Ok((stream, from)) = accepted else {
-            // Want of descriptors passes.
+            // Running out of descriptors is transient.
             tokio::time::sleep(REST).await;
             continue;
         };
@@ -137,7 +137,7 @@ pub(super) async fn serve_here<F, R>(
         let (wire, answer, ending) = (listener.wire(stream), answer(), ending.clone());
         connections.spawn_local(async move {
             let _place = place;
-            // What clients do to connections is nothing to act upon.
+            // Client connection errors need no action.
             let _ = wire.serve(answer, settings, ending).await;
         });
     }

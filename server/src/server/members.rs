@@ -1,4 +1,4 @@
-//! The other members: from the configuration and the disk to the room `peer`, and the wait of a first start.
+//! Starts the `peer` module from the configuration and data directory, and waits for other members on a first start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,16 +19,16 @@ use crate::{
     types::{ClusterId, MemberId},
 };
 
-/// How often a first start says whom it waits for.
+/// How often a first start logs the members that it is waiting for.
 const SAY_WAITING: Duration = Duration::from_secs(5);
 
-/// How long a newcomer waits before it asks again: about as long as an election takes.
+/// Delay between join attempts: about one election.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// etcd's pause between a member's removal and its end.
+/// etcd's delay between a member's removal and its exit.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Asks who the members of a new cluster are, where the flags say whom to ask and there is no member yet. None: somebody asked
-/// for the end first.
+/// Discovers the initial members if discovery is configured and the data directory holds no member. Returns `None` if a
+/// signal arrives first.
 pub(super) async fn discover(mut config: Config, ends: &mut Ends) -> Result<Option<Config>, Failure> {
     if has_member(&config.data_dir) {
         return Ok(Some(config));
@@ -118,11 +118,11 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
     })
 }
 
-/// Waits until every other member has let this one in. False: somebody asked for the end first.
+/// Waits until all other members have admitted this one. Returns false if a signal arrives first.
 async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     let mut greeted = peers.greeted();
     let mut say = tokio::time::interval(SAY_WAITING);
-    // The first tick comes at once, and most starts need no more than that.
+    // Skip the immediate first tick. Most starts finish before the next.
     say.tick().await;
     loop {
         let now = greeted.borrow_and_update().clone();
@@ -150,9 +150,10 @@ async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     }
 }
 
-/// Comes back when this member must end because of what another one says: that it knows it under another incarnation, or
-/// that it was removed. That it read of its removal itself is no reason to end: the members that stay may not know yet that it
-/// is committed, and until they do they need this one's vote. What a leader says last leaves meanwhile; etcd waits as long.
+/// Completes when a peer reports that this member was removed or has a different incarnation.
+///
+/// Applying its own removal does not stop a member: the others need its vote until they learn that the removal is
+/// committed. As in etcd, a short delay lets a leader's final messages go out.
 pub(super) async fn cast_out(peers: &Peers) -> Failure {
     let mut greeted = peers.greeted();
     loop {
@@ -172,14 +173,14 @@ pub(super) async fn cast_out(peers: &Peers) -> Failure {
     }
 }
 
-/// Says why a member that was removed still runs.
+/// Logs why a removed member is still running.
 pub(super) async fn say_removed(me: MemberId, mut roster: watch::Receiver<Roster>) {
     if roster.wait_for(|roster| roster.removed.contains(&me)).await.is_ok() {
         tracing::info!("this member was removed; it ends as soon as a member that stays says that it knows");
     }
 }
 
-/// Keeps the data folder's note of where the others are.
+/// Keeps the peer addresses in the data directory up to date.
 pub(super) async fn note(folder: std::path::PathBuf, cluster: ClusterId, mut roster: watch::Receiver<Roster>) {
     roster.mark_changed();
     while roster.changed().await.is_ok() {
@@ -190,8 +191,8 @@ pub(super) async fn note(folder: std::path::PathBuf, cluster: ClusterId, mut ros
     }
 }
 
-/// Lets a member in that comes for the first time: asks the cluster which member it is, makes its folder, and claims the
-/// id for it. None: somebody asked for the end first.
+/// Joins a cluster on first start: requests the member's ID, creates its data directory, and claims the ID. Returns
+/// `None` if a signal arrives first.
 pub(super) async fn join(
     config: &Config,
     mut opening: Opening,
@@ -267,7 +268,7 @@ fn urls(urls: &[Endpoint]) -> Vec<String> {
     urls
 }
 
-/// With etcd's flags the initial cluster names the others; with ours they are given.
+/// Returns the URLs for join requests: those given explicitly, or else the other members of `--initial-cluster`.
 fn whom_to_ask(config: &Config) -> Result<Vec<String>, Failure> {
     let asked: Vec<_> = match &config.mode {
         Mode::Join(given) => given.iter().map(Endpoint::to_string).collect(),
@@ -282,8 +283,8 @@ fn whom_to_ask(config: &Config) -> Result<Vec<String>, Failure> {
     Ok(asked)
 }
 
-/// etcd's members do not join with an initial cluster that is not the cluster: a start line of the past would hide which
-/// members there are.
+/// Checks, as etcd does, that `--initial-cluster` matches the cluster. A stale command line would misrepresent the
+/// membership.
 fn as_the_start_line_says(config: &Config, members: &[(MemberId, Vec<String>)]) -> Result<(), Failure> {
     let (Mode::Existing, Ok(initial)) = (&config.mode, &config.initial_cluster) else { return Ok(()) };
     let mut named: Vec<_> = initial.values().map(|list| urls(list)).collect();

@@ -1,8 +1,8 @@
-//! Telling systemd that the member is ready, for units of `Type=notify` as etcd's are.
+//! Readiness notification for systemd units of `Type=notify`, such as etcd's.
 
 use std::{env, io, os::unix::net::UnixDatagram};
 
-/// Says `READY=1` if somebody asked to be told (sd_notify(3)). What goes wrong is logged: the unit will time out.
+/// Sends `READY=1` if `NOTIFY_SOCKET` is set (sd_notify(3)). Errors are only logged; the unit then times out.
 pub(super) fn ready() {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(path.as_encoded_bytes()) {

@@ -1,9 +1,9 @@
-//! Clients that ping too often are sent away, by grpc-go's rule and with its words, which its clients understand: they
-//! come back and ping half as often. And who begins headers and does not end them is not waited for.
+//! Disconnects clients that ping too often or leave headers incomplete.
 //!
-//! It is one rule for our HTTP/2 and for hyper's, which answers pings and tells nobody, and has no GOAWAY with a text. So this
-//! looks at the heads of the frames that pass in both directions, and speaks the last word itself, where one frame has ended and
-//! no other begun.
+//! The ping policy and GOAWAY text match grpc-go, whose clients then reconnect and ping half as often.
+//!
+//! The policy covers both HTTP/2 implementations. hyper does not expose pings and cannot send GOAWAY with text, so this
+//! module inspects frame headers in both directions and inserts its own GOAWAY at a frame boundary.
 
 use std::{
     cell::Cell,
@@ -19,18 +19,18 @@ use tokio::{
     time::Sleep,
 };
 
-/// Pings in a row that come too early and are forgiven (grpc-go's `maxPingStrikes`).
+/// Early pings that are tolerated (grpc-go's `maxPingStrikes`).
 const FORGIVEN: u32 = 2;
 
-/// Pings are not due more often than this while no call is under way (grpc-go's `defaultPingTimeout`).
+/// Minimum ping interval while no call is active (grpc-go's `defaultPingTimeout`).
 const WITHOUT_CALLS: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// How long a client may take to hear the last word before its connection is cut.
+/// How long a client has to read the GOAWAY before the connection is closed.
 const LAST_WORD: Duration = Duration::from_secs(1);
 
-/// Bytes of a frame's head: length, type, flags, stream (RFC 9113, 4.1).
+/// Size of a frame header: length, type, flags and stream (RFC 9113, 4.1).
 const HEAD: usize = 9;
-/// Bytes of what a client says first (RFC 9113, 3.4).
+/// Size of the client preface (RFC 9113, 3.4).
 const PREFACE: usize = 24;
 
 const DATA: u8 = 0;
@@ -43,15 +43,15 @@ const END_HEADERS: u8 = 4;
 const ENHANCE_YOUR_CALM: u32 = 11;
 const WORDS: &[u8] = b"too_many_pings";
 
-/// How many calls are under way on a connection.
+/// The number of active calls on a connection.
 #[derive(Clone, Default)]
 pub(super) struct UnderWay(Rc<Cell<usize>>);
 
-/// One of them.
+/// A guard that counts one active call.
 pub(super) struct Call(Rc<Cell<usize>>);
 
 impl UnderWay {
-    /// For who counts them by itself.
+    /// Returns the counter, for callers that update it directly.
     pub(super) fn count(&self) -> &Cell<usize> {
         &self.0
     }
@@ -68,11 +68,11 @@ impl Drop for Call {
     }
 }
 
-/// What passes in one direction, frame by frame.
+/// Tracks frame boundaries in one direction.
 struct Frames {
     head: [u8; HEAD],
     known: usize,
-    /// Bytes of the payload that have not passed.
+    /// Payload bytes remaining in the current frame.
     left: usize,
 }
 
@@ -87,7 +87,7 @@ impl Frames {
         Self { head: [0; HEAD], known: 0, left: bytes }
     }
 
-    /// Moves on to the end of the next head, or of the bytes.
+    /// Advances past the next frame header, or to the end of `bytes`.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let passed = self.left.min(bytes.len());
         *bytes = &bytes[passed..];
@@ -105,24 +105,24 @@ impl Frames {
         Some(Head { kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
     }
 
-    /// Whether another frame may be put in here; else how many bytes are known to be missing.
+    /// Returns the bytes known to remain in the current frame, or 0 at a frame boundary.
     fn missing(&self) -> usize {
         if self.known > 0 { HEAD - self.known } else { self.left }
     }
 }
 
-/// grpc-go's `keepalive.EnforcementPolicy`, without permission to ping while no call is under way.
+/// grpc-go's `keepalive.EnforcementPolicy`, with pings disallowed while no call is active.
 struct Policy {
     min_time: Duration,
     calls: UnderWay,
     last: Option<Instant>,
     strikes: u32,
-    /// Something was sent since the last ping, which excuses the next.
+    /// Data or headers were sent since the last ping, so the next ping is allowed.
     excused: bool,
 }
 
 impl Policy {
-    /// False: that was one too many.
+    /// Records a ping. Returns false if it exceeds the limit.
     fn admits(&mut self, now: Instant) -> bool {
         let last = self.last.replace(now);
         if std::mem::take(&mut self.excused) {
@@ -139,25 +139,25 @@ impl Policy {
 
 enum State {
     Open,
-    /// What is left to be said.
+    /// The unsent part of the GOAWAY frame.
     Parting(Vec<u8>),
-    /// All was said: the client has a moment to hear it. A connection that is closed with something unread in it takes
-    /// back what was sent.
+    /// GOAWAY was sent, and the client has time to read it. Closing with unread input would reset the connection and
+    /// discard it.
     Parted(Pin<Box<Sleep>>),
 }
 
-/// Whether headers have begun and are not whole, and until when they must be.
+/// Tracks an incomplete header block and its deadline.
 struct Headers {
     patience: Duration,
-    /// The last frame was of headers.
+    /// The last frame was HEADERS or CONTINUATION.
     last: bool,
-    /// More of them must follow that frame.
+    /// A CONTINUATION frame must follow.
     unended: bool,
     until: Option<Pin<Box<Sleep>>>,
 }
 
 impl Headers {
-    /// A frame begins, so the one before it is whole.
+    /// Records a new frame, which implies that the previous one is complete.
     fn next(&mut self, head: &Head) {
         if !self.unended {
             self.until = None;
@@ -166,7 +166,7 @@ impl Headers {
         self.unended = self.last && head.flags & END_HEADERS == 0;
     }
 
-    /// Nothing more came. Ready when it was waited for long enough.
+    /// Called when no input is available. Fails once incomplete headers time out.
     fn poll(&mut self, incoming: &Frames, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if incoming.known == 0 && !self.unended && !(self.last && incoming.left > 0) {
             self.until = None;
@@ -191,7 +191,8 @@ pub(super) struct Watched<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
-    /// A connection whose client's first bytes are still to be read. `min_time` between pings, `patience` for headers.
+    /// Wraps a connection whose preface is still unread. `min_time` is the minimum ping interval, and `patience` the
+    /// header timeout.
     pub(super) fn new(stream: S, min_time: Duration, patience: Duration, calls: UnderWay) -> Self {
         let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
         let headers = Headers { patience, last: false, unended: false, until: None };
@@ -218,11 +219,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
         }
     }
 
-    /// Says the last word, if no frame is cut in two by it.
+    /// Sends GOAWAY if the output is at a frame boundary.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let State::Parting(words) = &mut self.state {
             if self.outgoing.missing() > 0 {
-                // Whoever writes that frame goes on with it, and comes here again.
+                // The writer finishes its frame and then calls this again.
                 return Poll::Pending;
             }
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, words))?;
@@ -234,7 +235,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads on without listening until the client has closed its side, or had its time.
+    /// Discards input until the client closes its side or times out.
     fn poll_leave(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let State::Parted(until) = &mut self.state else { return Poll::Ready(Ok(())) };
         if until.as_mut().poll(cx).is_ready() {
@@ -265,7 +266,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !matches!(self.state, State::Open) {
             ready!(self.poll_part(cx))?;
-            // Nothing read is the end of the connection.
+            // An empty read signals EOF.
             return self.poll_leave(cx);
         }
         let before = buffer.filled().len();
@@ -283,7 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let missing = self.outgoing.missing();
         let bytes = match self.state {
             State::Open => bytes,
-            // The frame that was begun is ended; what comes behind it is not sent any more.
+            // Finish the current frame and drop later ones.
             State::Parting(_) if missing > 0 => &bytes[..missing.min(bytes.len())],
             State::Parting(_) | State::Parted(_) => {
                 ready!(self.poll_part(cx))?;
@@ -361,16 +362,16 @@ mod tests {
 
     #[test]
     fn pings_are_judged_as_by_grpc_go() {
-        // Without a call under way none is due within two hours.
+        // With no active call, one ping is allowed every two hours.
         assert_eq!(judged(&mut policy(), &[0, 60, 120, 180]), [true, true, true, false]);
         assert_eq!(judged(&mut policy(), &[0, 7_200, 14_400, 21_600, 28_800]), [true; 5]);
-        // With one, they are due at their pace.
+        // With an active call, `min_time` applies.
         let mut busy = policy();
         let call = busy.calls.begin();
         assert_eq!(judged(&mut busy, &[0, 5, 10, 15, 20]), [true; 5]);
         assert_eq!(judged(&mut busy, &[21, 22, 23]), [true, true, false]);
         drop(call);
-        // What was sent since the last one excuses the next, and what was before it.
+        // Sending data allows the next ping and resets the strikes.
         let mut excused = policy();
         assert_eq!(judged(&mut excused, &[0, 1, 2]), [true; 3]);
         excused.excused = true;
@@ -400,7 +401,7 @@ mod tests {
         (client, Watched::new(server, MIN, Duration::from_millis(50), UnderWay::default()))
     }
 
-    /// They may be long, and they may come in pieces, but not for ever; and between them anybody may be silent.
+    /// Headers may be long or fragmented but must complete in time. Other frames have no deadline.
     #[tokio::test]
     async fn headers_that_do_not_end() {
         let half = frame(HEADERS, END_HEADERS, 1, &[1; 30])[..20].to_vec();
@@ -421,7 +422,7 @@ mod tests {
         assert!(silence.is_err(), "data may take its time: {silence:?}");
     }
 
-    /// The last word stands behind the frame that was being written, and nothing behind the last word.
+    /// GOAWAY follows the frame in progress, and nothing follows GOAWAY.
     #[tokio::test]
     async fn the_last_word_cuts_no_frame() {
         let (mut client, mut server) = watched();

@@ -1,4 +1,4 @@
-//! `conclave gateway` and `conclave grpc-proxy`: from a start line to what stands between clients and members, and back down.
+//! Starts and stops `conclave gateway` and `conclave grpc-proxy`.
 
 use std::{
     future::Future, net::TcpListener, path::Path, pin::Pin, process::ExitCode, rc::Rc, sync::Arc, time::Duration,
@@ -28,28 +28,28 @@ use crate::{
     tls::{self, Trusting},
 };
 
-/// How long a member that a proxy could not reach comes last.
+/// How long an unreachable member is tried last.
 const REST: Duration = Duration::from_secs(1);
-/// Until a member that was found by DNS has shown its certificate.
+/// TLS handshake timeout for validating a member found through DNS.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// As a member's own listeners have it if nothing else is said.
+/// The defaults of a member's listeners.
 const HEADERS: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
 const PENDING_RESETS: usize = 65_536;
 const ERROR_RESETS: usize = 1_024;
-/// A client's calls of one connection cost memory here as they do at a member.
+/// Limits calls per connection, which use memory here as on a member.
 const MOST_STREAMS: u32 = 65_536;
 
-/// Runs what the arguments ask for: those behind the program's name.
+/// Runs a proxy command. `arguments` excludes the program name.
 pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
     let line = std::iter::once("conclave".to_owned()).chain(arguments);
     let ran = match Command::try_parse_from(line) {
         Ok(Command::Gateway { start: Start::Start(flags) }) => gateway(&flags),
         Ok(Command::GrpcProxy { start: Start::Start(flags) }) => flags.check().and_then(|()| grpc_proxy(&flags)),
         Err(error) => {
-            // Who closed the pipe has seen enough.
+            // Ignore a closed pipe.
             let _ = error.print();
-            // etcd ends with 1 where others do with 2.
+            // etcd exits with 1 here instead of the usual 2.
             return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         }
     };
@@ -103,7 +103,7 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
                 }
             };
             let Ok((client, from)) = accepted else {
-                // Want of descriptors passes.
+                // Running out of descriptors is transient.
                 tokio::time::sleep(super::READY_LOOK).await;
                 continue;
             };
@@ -124,7 +124,7 @@ fn listen(address: &str) -> Result<TcpListener, String> {
     socket::bind_network(&Url::parse(&format!("http://{address}"))?, "listen-addr", false)
 }
 
-/// Where the members are, and which of them to prefer. `tls`: where nothing is said of it.
+/// Returns the members' priorities and URLs. `tls` applies to endpoints without a scheme.
 async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
@@ -146,7 +146,7 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
     endpoints.iter().map(url).collect()
 }
 
-/// Of members that DNS names, those that show a certificate for the domain.
+/// Keeps the discovered members that present a valid certificate for the domain.
 async fn vouched_for(found: Vec<(u16, Url)>, domain: &str, authorities: &Path) -> Result<Vec<(u16, Url)>, String> {
     let trusting = trusting(authorities, "--trusted-ca-file", false);
     let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &trusting, None)?));
@@ -174,7 +174,7 @@ fn trusting(authorities: &Path, flag: &str, anybody: bool) -> Trusting {
     }
 }
 
-/// A connection that is carried to where it came from would be carried for ever.
+/// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
 async fn refuse_itself(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(), String> {
     let own = listener.local_addr().map_err(|error| error.to_string())?;
     for (_, url) in found {
@@ -284,7 +284,7 @@ fn settings(flags: &ProxyFlags) -> Settings {
     }
 }
 
-/// None: clients speak without TLS.
+/// Returns the TLS acceptor for clients, or `None` for plaintext.
 fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     let given = &flags.clients;
     let mut tls = TlsFlags {
@@ -311,7 +311,7 @@ fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     tls::Server::new("client", &tls, false, HEADERS).map(|server| Some(Arc::new(server)))
 }
 
-/// None: members are reached without TLS, unless an endpoint says otherwise.
+/// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
 fn for_members(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     let given = &flags.members;
     let shown = (!given.cert.as_os_str().is_empty() || !given.key.as_os_str().is_empty()).then(|| tls::Pair {

@@ -1,5 +1,4 @@
-//! While a member recovers: its ports answer, and say that it does. Clients are told to go elsewhere, probes that it lives
-//! and is not ready.
+//! Serves a member's ports during recovery. Clients get `Unavailable`, and probes report live but not ready.
 
 use std::sync::{
     Arc,
@@ -25,12 +24,12 @@ use crate::{
     peer::Peers,
 };
 
-/// What answers.
+/// The request handler used during recovery.
 #[derive(Clone)]
 struct Service {
     recovery: Arc<Recovery>,
     http: Recovering,
-    /// Clients may speak gRPC here.
+    /// This port serves gRPC.
     grpc: bool,
 }
 
@@ -46,7 +45,7 @@ impl Service {
     }
 }
 
-/// Comes back with a member that may start; None: somebody asked for the end first.
+/// Recovers the member if needed. Returns `None` if a signal arrives first.
 pub(super) async fn recover(
     prepared: Prepared,
     sockets: &Sockets,
@@ -64,7 +63,7 @@ pub(super) async fn recover(
     for (listeners, grpc) in [(&sockets.client, true), (&sockets.http, false), (&sockets.metrics, false)] {
         let places = places_of_others();
         for listener in listeners {
-            // The member's own accepting goes on with the same sockets afterwards.
+            // The member reuses these sockets after recovery.
             let listener = listener.try_clone().map_err(|error| format!("cannot share a socket: {error}"))?;
             let service = Service { recovery: Arc::clone(&recovery), http: http.clone(), grpc };
             let answer = move || {
@@ -91,7 +90,7 @@ pub(super) async fn recover(
         })
         .await?;
     done.send_replace(true);
-    // Asked for the end while the state was put in: the next start finds it there.
+    // A signal arrived during the install. The next start finds the recovered state.
     if stop.load(Acquire) {
         return Ok(None);
     }

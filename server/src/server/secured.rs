@@ -1,4 +1,4 @@
-//! TLS of each listener, and for connections to other members, from the flags.
+//! Builds the TLS configuration for listeners and peer connections from the flags.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -8,7 +8,7 @@ use crate::{
     tls::{self, Certificates, Dialer, Server},
 };
 
-/// What takes TLS off, for listeners that have it.
+/// The listeners' TLS acceptors and the peer dialer.
 pub(super) struct Secured {
     pub(super) client: Option<Arc<Server>>,
     pub(super) peer: Option<Arc<Server>>,
@@ -17,13 +17,13 @@ pub(super) struct Secured {
 }
 
 impl Secured {
-    /// What of it can be looked at while the member runs.
+    /// Returns the certificates for inspection at run time.
     pub(super) fn certificates(&self) -> Arc<Certificates> {
         let servers = [&self.client, &self.peer, &self.metrics].into_iter().flatten().cloned().collect();
         Arc::new(Certificates { servers, dialer: Arc::clone(&self.dialer) })
     }
 
-    /// Reads all files that the flags name. Certificates that are to be made must have been made.
+    /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let TlsConfig { client, peer } = &config.tls;
         let server = |wanted: bool, door, flags, hosts_count| {
@@ -40,7 +40,8 @@ impl Secured {
     }
 }
 
-/// Makes the certificates that the flags ask for, in the data folder, which must be known to be this member's.
+/// Generates the requested self-signed certificates in the data directory, which must already be verified as this
+/// member's.
 pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
     let folder = config.data_dir.join(CERTIFICATES);
     let for_clients = config.listen_client.iter().chain(&config.listen_client_http).chain(&config.listen_metrics);

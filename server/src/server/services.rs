@@ -1,4 +1,4 @@
-//! What each worker serves, made from the configuration and a running node.
+//! Builds each worker's services from the configuration and a running node.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -26,7 +26,7 @@ pub(super) fn memory_budget(config: &Config) -> Budget {
     Budget::new(total, config.limits.incomplete_bytes, config.limits.reply_bytes)
 }
 
-/// What the node is told of the configuration.
+/// Derives the node's configuration.
 pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
     let texts = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
     let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
@@ -64,7 +64,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         max_request_bytes: config.max_request_bytes,
         max_reply_bytes: memory.largest(Pool::Replies),
         max_writes: config.limits.writes,
-        // A quota below none is none.
+        // A negative quota means unlimited.
         quota_bytes: u64::try_from(config.quota_bytes).ok(),
         auto_compaction: config.compaction.automatic.map(|mode| match mode {
             config::AutoCompaction::Periodic(retention) => {
@@ -93,7 +93,7 @@ fn mode(mode: &config::Mode) -> Mode {
     }
 }
 
-/// Entries that were chosen are kept for everybody alike.
+/// An explicit `keep_entries` sets both the general and the follower retention.
 fn keep_log(config: RaftLogConfig) -> KeepLog {
     let KeepLog { entries, follower_entries, flush_entries, .. } = KeepLog::DEFAULT;
     KeepLog {
@@ -108,22 +108,22 @@ fn milliseconds(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The log of who did what, in a file of its own or wherever it is to go.
+/// Starts the audit log on its configured output.
 fn start_audit(config: &AuditConfig, counts: &Arc<Audited>) -> Result<Arc<Audit>, String> {
     let write = logging::open(&config.output, config.rotation).map_err(|why| format!("--audit-log: {why}"))?;
     Audit::start(config, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
 }
 
-/// What all workers share.
+/// State shared by all workers.
 pub(super) struct Services {
     common: Common,
     calls: Vec<Arc<Calls>>,
-    /// By the gateway, where HTTP has a port of its own.
+    /// Call metrics of the gateway on a separate HTTP port.
     apart: Arc<Calls>,
-    /// Nothing: `--enable-grpc-gateway=false`.
+    /// `None` with `--enable-grpc-gateway=false`.
     routes: Option<Arc<Routes>>,
     http: Arc<Shared>,
-    /// What HTTP has on clients' port.
+    /// The HTTP endpoints served on the client port.
     face: Face,
 }
 
@@ -197,22 +197,22 @@ impl Services {
         Ok(Self { common, calls, apart, routes, http: Arc::new(http), face })
     }
 
-    /// What is counted of health checks, if any are to be made.
+    /// Returns the health check counters, if checks are enabled.
     pub(super) fn checked(&self) -> Option<Arc<Checked>> {
         self.http.checked.clone()
     }
 
-    /// gRPC and HTTP, a worker for each of the threads.
+    /// Returns gRPC and HTTP services, one per API thread.
     pub(super) fn for_clients(&self) -> Vec<MakeService> {
         self.calls.iter().map(|calls| self.with_calls(calls, self.face, true)).collect()
     }
 
-    /// HTTP on a port of its own.
+    /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
         vec![self.with_calls(&self.apart, Face::Client, false)]
     }
 
-    /// Calls by JSON if HTTP is there, and over gRPC if that is.
+    /// Serves the JSON gateway if `face` includes it, and gRPC if `grpc` is set.
     fn with_calls(&self, calls: &Arc<Calls>, face: Face, grpc: bool) -> MakeService {
         let (common, calls, http) = (self.common.clone(), Arc::clone(calls), Arc::clone(&self.http));
         let routes = self.routes.clone().filter(|_| face == Face::Client);
@@ -229,7 +229,7 @@ impl Services {
         self.http_only(Face::Metrics)
     }
 
-    /// What other members may ask.
+    /// Returns the HTTP service for the peer port.
     pub(super) fn for_peers(&self) -> Vec<MakeService> {
         self.http_only(Face::Peer)
     }

@@ -1,4 +1,4 @@
-//! What a member listens on, of the network or of the file system, and what comes out of it.
+//! TCP and Unix listeners and their connections.
 
 use std::{
     fs, io,
@@ -21,29 +21,29 @@ use crate::{
     peer::ListenSocket,
 };
 
-/// Connections that wait to be accepted (Go's: `net.core.somaxconn`, 4096 on Linux, which also caps this).
+/// The listen backlog. Go uses `net.core.somaxconn`, which is 4096 on Linux and also caps this value.
 pub(super) const BACKLOG: i32 = 4096;
 
-/// Go's keepalive, and so etcd's: a peer that vanished without a word is noticed within minutes.
+/// The TCP keepalive of Go and etcd. Detects a vanished peer within minutes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A socket that listens.
+/// A listening socket.
 pub(super) enum Socket {
     Network(TcpListener),
     File(UnixListener, Arc<File>),
 }
 
-/// The file of a socket, which goes with it.
+/// A Unix socket's file, removed on drop.
 pub(super) struct File(PathBuf);
 
 impl Drop for File {
     fn drop(&mut self) {
-        // Who removed it before has done no harm.
+        // The file may already be gone.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// The same, for the runtime that accepts.
+/// A listening socket registered with a runtime.
 pub(super) enum Accepting {
     Network(tokio::net::TcpListener),
     File(tokio::net::UnixListener),
@@ -119,7 +119,7 @@ fn binding_order(endpoints: &[Endpoint]) -> Vec<&Endpoint> {
     ordered
 }
 
-/// Binds one of `--{flag}`'s URLs. The error says which, and what the system said.
+/// Binds one URL of `--{flag}`. Errors name the URL and the cause.
 pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<Socket, String> {
     let bound = match endpoint {
         Endpoint::Network(url) => return bind_network(url, flag, reuse_port).map(Socket::Network),
@@ -130,12 +130,12 @@ pub(super) fn bind(endpoint: &Endpoint, flag: &str, reuse_port: bool) -> Result<
     bound.map_err(|error| format!("cannot listen on {endpoint} (--{flag}): {error}"))
 }
 
-/// As [`bind`], where only the network will do.
+/// Like [`bind`], for TCP only.
 pub(super) fn bind_network(url: &Url, flag: &str, reuse_port: bool) -> Result<TcpListener, String> {
     let address = resolve(url).map_err(|error| format!("cannot resolve {url} (--{flag}): {error}"))?;
     let listen = |address: SocketAddr| -> io::Result<TcpListener> {
         let socket = Raw::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        // A member that restarts must not wait for its old connections to be forgotten; Go sets it too.
+        // Allows a restart while old connections linger. Go sets it too.
         socket.set_reuse_address(true)?;
         if reuse_port {
             socket.set_reuse_port(true)?;
@@ -170,14 +170,14 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
     if let Ok(address) = url.host.parse::<IpAddr>() {
         return Ok((address, url.port).into());
     }
-    // Of several addresses Go's listener takes the first of version 4.
+    // Go's listener prefers the first IPv4 address.
     let addresses: Vec<SocketAddr> = (url.host.as_str(), url.port).to_socket_addrs()?.collect();
     let fallback = (Ipv4Addr::LOCALHOST, url.port).into();
     Ok(addresses.iter().find(|address| address.is_ipv4()).or(addresses.first()).copied().unwrap_or(fallback))
 }
 
-/// The file of a member that was killed is in the way of its next start, and goes. Unlike etcd, which removes whatever
-/// stands there, this leaves other files alone, and a socket on which somebody listens.
+/// Binds a Unix socket, replacing a stale one left by a killed member. Unlike etcd, it never removes other files or a
+/// socket that is in use.
 fn bind_file(path: &Path) -> io::Result<UnixListener> {
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
@@ -194,7 +194,7 @@ fn bind_file(path: &Path) -> io::Result<UnixListener> {
 }
 
 impl Socket {
-    /// The same socket for somebody else.
+    /// Returns another handle to the same socket.
     pub(super) fn try_clone(&self) -> io::Result<Self> {
         Ok(match self {
             Self::Network(listener) => Self::Network(listener.try_clone()?),
@@ -202,7 +202,7 @@ impl Socket {
         })
     }
 
-    /// For the runtime that this is called in.
+    /// Registers the socket with the current runtime.
     pub(super) fn accepting(&self) -> io::Result<Accepting> {
         Ok(match self {
             Self::Network(listener) => Accepting::Network(tokio::net::TcpListener::from_std(listener.try_clone()?)?),
@@ -210,7 +210,7 @@ impl Socket {
         })
     }
 
-    /// As [`Accepting::accept`], for a connection that has come already; an error if there is none.
+    /// Like [`Accepting::accept`], but fails if no connection is pending.
     pub(super) fn accept_waiting(&self) -> io::Result<(Stream, Option<IpAddr>)> {
         match self {
             Self::Network(listener) => {
@@ -228,7 +228,7 @@ impl Socket {
 }
 
 impl Accepting {
-    /// The next connection, and where it comes from if it came over the network.
+    /// Returns the next connection and, for TCP, its source address.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Option<IpAddr>)> {
         match self {
             Self::Network(listener) => {
@@ -271,7 +271,7 @@ mod tests {
         assert!(path.exists());
         drop(same);
         assert!(!path.exists());
-        // What a killed member leaves behind.
+        // Simulate the stale socket of a killed member.
         drop(UnixListener::bind(&path).unwrap());
         assert!(path.exists());
         drop(bind(&endpoint, "x", false).unwrap());

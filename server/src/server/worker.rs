@@ -1,4 +1,4 @@
-//! The runtimes that serve clients: one thread each, so that what a connection does never moves between cores.
+//! The runtimes that serve clients. Each has one thread, so a connection's work never moves between threads.
 
 use std::{
     io,
@@ -25,17 +25,16 @@ use crate::{
     places::{Place, Places},
 };
 
-/// Connections handed over and not taken. A worker takes them as they come; one that does not for so long is stuck in
-/// something, and closing connections is all that can be done for their clients.
+/// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const HANDED_OVER: usize = 1024;
 
-/// How long calls under way may take to end when the member stops. etcd waits as long for its gRPC server.
+/// How long active calls may take to finish at shutdown, as in etcd.
 pub(super) const DRAIN: Duration = Duration::from_secs(5);
 
 /// Makes the service of one worker, on its thread, from that thread's handle.
 pub(super) type MakeService = Box<dyn FnOnce(Handle) -> Service + Send>;
 
-/// Workers with equal services.
+/// A pool of workers with identical services.
 pub(super) struct Workers {
     workers: Vec<Worker>,
 }
@@ -61,7 +60,7 @@ impl Workers {
             let open = Arc::new(AtomicUsize::new(0));
             workers.push(Worker { connections, open: Arc::clone(&open) });
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-            // The handle's own task is to run on the worker's runtime.
+            // The handle's task must run on the worker's runtime.
             let handle = {
                 let _worker = runtime.enter();
                 node.handle()
@@ -78,14 +77,14 @@ impl Workers {
         Ok((Self { workers }, threads))
     }
 
-    /// Takes a connection that somebody else accepted; closes it when there is no place.
+    /// Takes a connection accepted elsewhere, or closes it if the limit is reached.
     pub(super) fn take_in(&self, wire: Wire, places: &Arc<Places>) {
         if let Ok(place) = places.take(None) {
             self.hand_over(wire, place);
         }
     }
 
-    /// Gives a connection to the worker that has the fewest.
+    /// Passes a connection to the worker with the fewest connections.
     pub(super) fn hand_over(&self, wire: Wire, place: Place) {
         let worker =
             self.workers.iter().min_by_key(|worker| worker.open.load(Relaxed)).expect("there is at least one worker");
@@ -123,7 +122,7 @@ async fn work(
                 Some(_) = stalled.join_next() => Ok(()),
             };
             if let Err(error) = ended {
-                // What clients and networks do to connections is nothing to act upon.
+                // Client and network errors need no action.
                 tracing::debug!(%error, "connection ended");
             }
             open.fetch_sub(1, Relaxed);
@@ -136,7 +135,7 @@ async fn work(
             _ = stop.wait_for(|stopping| *stopping) => break,
         }
     }
-    // Who came last is told goodbye too.
+    // Close queued connections gracefully too.
     handed_over.close();
     while let Some(connection) = handed_over.recv().await {
         serve(&mut connections, connection);

@@ -1,18 +1,18 @@
-//! What the member that has a session's stream may promise to its client. Pure: `now_ms` is handed in.
+//! Computes how long the member that serves a session's stream can guarantee the session. Pure: callers pass `now_ms`.
 
-/// Clocks of two members run apart by less than this part of the time (as `lease` has it).
+/// Member clocks drift apart by less than one part in this many, as `lease` assumes.
 const DRIFT: u64 = 1_000;
 
 const DEFAULT_TTL_MS: i64 = 5_000;
 const DEFAULT_GRACE_MS: i64 = 600;
-/// No lease is granted for less.
+/// The minimum lease TTL.
 const MIN_TTL_MS: i64 = 1_000;
 const MAX_TTL_MS: i64 = 24 * 3_600_000;
-/// Below this a client would beat all the time.
+/// A shorter grace period would require constant heartbeats.
 const MIN_GRACE_MS: i64 = 100;
 const MAX_DELAY_MS: i64 = 3_600_000;
 
-/// How long a session lives without a sign of life.
+/// A session's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terms {
     ttl_ms: u64,
@@ -32,10 +32,10 @@ pub enum TermsError {
 }
 
 impl Terms {
-    /// As a client asks for them; 0 is the default.
+    /// Validates the values that a client requested. 0 selects the default.
     ///
     /// # Errors
-    /// If one is out of its range.
+    /// Fails if a value is out of range.
     pub fn new(ttl_ms: i64, grace_ms: i64, delay_ms: i64) -> Result<Self, TermsError> {
         let ttl_ms = if ttl_ms == 0 { DEFAULT_TTL_MS } else { ttl_ms };
         let grace_ms = if grace_ms == 0 { DEFAULT_GRACE_MS.min(ttl_ms) } else { grace_ms };
@@ -47,39 +47,41 @@ impl Terms {
         })
     }
 
-    /// The TTL of the lease: its holder is not told of the delay, which others wait after it.
+    /// Returns the lease TTL. It includes the lock delay, which others wait out but the holder is not promised.
     #[must_use]
     pub fn lease_ttl_ms(&self) -> i64 {
         i64::try_from(self.ttl_ms + self.delay_ms).expect("both are bounded")
     }
 
-    /// What is left of the lease when the stream broke. A promise made right before that lasts so long on the client's clock.
+    /// Returns the lease time left after the stream breaks. It covers a guarantee made just before, as measured by the
+    /// client's clock.
     #[must_use]
     pub fn left_when_broken_ms(&self) -> u64 {
         self.grace_ms + self.grace_ms / DRIFT + 1 + self.delay_ms
     }
 }
 
-/// One stream that holds a session, as of what the leader said last.
+/// A stream's hold on a session, as of the leader's last response.
 #[derive(Clone, Copy, Debug)]
 pub struct Hold {
     terms: Terms,
-    /// The leader does not end the session before this time of the member's clock, unless told that the stream broke.
+    /// Local time before which the leader does not expire the session, unless notified that the stream broke.
     until_ms: u64,
     renew_ms: u64,
 }
 
 impl Hold {
-    /// The lease was granted to a request made at `asked_ms`. The first renewal is due at once: by it the leader learns of the stream.
+    /// Creates a hold for a grant requested at `asked_ms`. The first renewal is due immediately, so that the leader
+    /// learns of the stream.
     #[must_use]
     pub fn granted(terms: Terms, asked_ms: u64) -> Self {
         Self { renew_ms: asked_ms, ..Self::renewed(terms, asked_ms, terms.lease_ttl_ms()) }
     }
 
-    /// The lease was renewed, to all of its TTL, by a question asked at `asked_ms`.
+    /// Creates a hold for a renewal to the full TTL, requested at `asked_ms`.
     #[must_use]
     pub fn renewed(terms: Terms, asked_ms: u64, lease_ttl_ms: i64) -> Self {
-        // Of a session that was opened with other terms than these the TTL is the lease's.
+        // Use the lease's TTL, because the session may have been opened with other terms.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
         let until_ms = asked_ms + ttl_ms - ttl_ms / DRIFT;
         Self { terms, until_ms, renew_ms: asked_ms + ttl_ms / 3 }
@@ -90,14 +92,14 @@ impl Hold {
         self.terms
     }
 
-    /// When the leader is to be asked again.
+    /// Returns when the next renewal is due.
     #[must_use]
     pub fn renew_ms(&self) -> u64 {
         self.renew_ms
     }
 
-    /// For how long from now on nobody else gets what hangs on the session, in ms. Whatever happens to the stream afterwards, the
-    /// session lives for its grace; and it lives until the leader's clock ends it.
+    /// Returns for how many milliseconds no other client can acquire the session's locks: the grace period, capped by
+    /// the leader's deadline. This holds even if the stream breaks.
     #[must_use]
     pub fn safe_ms(&self, now_ms: u64) -> u64 {
         self.terms.grace_ms.min(self.until_ms.saturating_sub(now_ms))

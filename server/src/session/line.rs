@@ -1,4 +1,4 @@
-//! The line before a lock, as its keys tell it.
+//! A lock's wait queue, derived from its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,17 +6,17 @@ use bytes::Bytes;
 
 use crate::types::Revision;
 
-/// Ends the key of a place that is shared.
+/// The suffix of a shared waiter's key.
 const SHARED: &str = "/shared";
 
-/// What the key of a place has behind `NAME/LEASE`, which is all that keys of etcd's clients have: `/PLACE` as hexadecimal digits, and
-/// `/shared` where it is. Those clients look only at what all keys of a line begin with, and at their age.
+/// Returns the part of a waiter key after `NAME/LEASE`: `/PLACE` in hexadecimal, plus `/shared` for a shared lock. etcd
+/// clients use no suffix, and consider only the common prefix and the keys' age.
 #[must_use]
 pub fn suffix(place: u64, rule: Rule) -> String {
     format!("/{place:x}{}", if rule == Rule::Shared { SHARED } else { "" })
 }
 
-/// What all keys of the line begin with in which a key with a [`suffix`] stands.
+/// Returns the queue prefix of a key that has a [`suffix`].
 #[must_use]
 pub fn line_of(key: &[u8]) -> Option<&[u8]> {
     let place = key.strip_suffix(SHARED.as_bytes()).unwrap_or(key);
@@ -28,12 +28,12 @@ fn is_shared(key: &[u8]) -> bool {
     key.ends_with(SHARED.as_bytes())
 }
 
-/// Whom a place waits for.
+/// The condition under which a waiter acquires the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// Until fewer than so many stand before it; 1 is a mutex.
+    /// Fewer than this many keys are older. 1 is a mutex.
     Holders(usize),
-    /// For those before it that do not share.
+    /// No exclusive key is older.
     Shared,
 }
 
@@ -48,10 +48,10 @@ impl Rule {
     }
 }
 
-/// Who stands in a line, by age.
+/// A wait queue, ordered by age.
 #[derive(Debug, Default)]
 pub(super) struct Line {
-    /// By the revision that made the key. A transaction may make several.
+    /// Ordered by create revision. A transaction may create several keys.
     places: BTreeSet<(Revision, Bytes)>,
     by_key: BTreeMap<Bytes, Revision>,
     unshared: BTreeSet<(Revision, Bytes)>,
@@ -63,7 +63,7 @@ impl Line {
         self.places.len()
     }
 
-    /// The key was made at that revision, or put again since.
+    /// Records a put of a key with this create revision.
     pub(super) fn enter(&mut self, key: Bytes, created: Revision) {
         if self.by_key.get(&key) == Some(&created) {
             return;
@@ -76,7 +76,7 @@ impl Line {
         self.by_key.insert(key, created);
     }
 
-    /// The revision that had made the key, if it stood there.
+    /// Removes a key and returns its create revision, if it was queued.
     pub(super) fn leave(&mut self, key: &[u8]) -> Option<Revision> {
         let (key, created) = self.by_key.remove_entry(key)?;
         let place = (created, key);
@@ -90,7 +90,7 @@ impl Line {
         self.by_key.get(key) == Some(&created)
     }
 
-    /// Whether it is the turn of a place that stands there. Costs as many steps as there may be holders.
+    /// Returns whether a queued key may acquire the lock. Linear in the number of permitted holders.
     #[must_use]
     pub(super) fn admits(&self, created: Revision, rule: Rule) -> bool {
         match rule {
@@ -134,7 +134,7 @@ mod tests {
         line.leave(&all[0]);
         assert_eq!(turns(&line, Rule::Holders(1)), [10, 11], "10 is gone, and nobody asks for it");
         assert!(!line.has(&all[0], Revision(10)) && line.has(&all[1], Revision(11)) && line.len() == 3);
-        // Put again it keeps its place; made anew it stands at the end.
+        // An overwritten key keeps its position; a recreated key goes to the end.
         line.enter(all[1].clone(), Revision(11));
         assert!(line.admits(Revision(11), Rule::Holders(1)));
         line.enter(all[1].clone(), Revision(20));

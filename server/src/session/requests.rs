@@ -1,4 +1,4 @@
-//! The transactions by which places in a line are taken and given back. Any etcd would carry them out.
+//! The transactions that join and leave a lock's wait queue. They use only standard etcd features.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -13,17 +13,17 @@ use conclave_proto::{
 
 use crate::types::Revision;
 
-/// Takes a place at the end of a line, unless it is there already.
+/// Appends a waiter key to a queue, unless the key already exists.
 #[derive(Clone, Debug)]
 pub struct Enter<'a> {
-    /// What all keys of the line begin with: a name and a slash.
+    /// The queue's key prefix: the lock name and a slash.
     pub prefix: &'a Bytes,
     pub put: pb::PutRequest,
-    /// The place may be there by an earlier call, which this one takes over.
+    /// Take over the key if an earlier call created it.
     pub again: bool,
-    /// Find out whether anybody else stands there.
+    /// Check whether the queue has other keys.
     pub look: bool,
-    /// Places that are given back by the same transaction.
+    /// Keys to release in the same transaction.
     pub left: &'a [ReleaseRequest],
 }
 
@@ -42,7 +42,7 @@ impl Enter<'_> {
             Request::RequestPut(put.clone())
         };
         let again = again.then(|| Request::RequestPut(put.clone()));
-        // Behind the new place: who follows the line has seen that when it comes as far as this revision.
+        // Release after the put, so that a watcher that reaches this revision has already seen the new key.
         let leave = || left.iter().map(|left| Request::RequestTxn(leave(left)));
         pb::TxnRequest {
             compare: vec![created_at(&put.key, Revision(0))],
@@ -51,7 +51,7 @@ impl Enter<'_> {
         }
     }
 
-    /// Whether nobody else stood there, by the answer to a request that looked.
+    /// Returns whether the queue had no other keys, given the response to a request with `look` set.
     #[must_use]
     pub fn was_alone(answer: &pb::TxnResponse) -> bool {
         let entered = answer.responses.first().and_then(|op| op.response.as_ref());
@@ -59,7 +59,7 @@ impl Enter<'_> {
     }
 }
 
-/// Gives a place back if it is still that of the token; without a token, whatever stands there.
+/// Deletes a waiter key if its token still matches. Token 0 matches any existing key.
 #[must_use]
 pub fn leave(left: &ReleaseRequest) -> pb::TxnRequest {
     let ReleaseRequest { key, token, .. } = left;
@@ -76,7 +76,7 @@ pub fn delete_if(key: &Bytes, compare: Vec<Compare>) -> pb::TxnRequest {
     pb::TxnRequest { compare, success: ops([Request::RequestDeleteRange(delete)]), failure: Vec::new() }
 }
 
-/// That a key was made at that revision; 0: that it is not there.
+/// Compares a key's create revision. 0 means that the key is absent.
 #[must_use]
 pub fn created_at(key: &Bytes, revision: Revision) -> Compare {
     is(key, CompareTarget::Create, TargetUnion::CreateRevision(revision.0))
@@ -92,8 +92,8 @@ pub fn ops(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
     requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect()
 }
 
-/// That nobody stands in the line but those who leave. Apply must not walk a long line for everybody who joins it: each of these ends at
-/// the first key that it finds.
+/// Builds comparisons that hold if the queue contains only the keys in `left`. Each stops at the first key that it
+/// finds, so apply does not scan a long queue for every new waiter.
 fn only_these(prefix: &Bytes, left: &[ReleaseRequest]) -> Vec<Compare> {
     let mut left: Vec<_> = left.iter().filter(|left| left.key.starts_with(prefix)).collect();
     left.sort_unstable_by(|a, b| a.key.cmp(&b.key));

@@ -1,4 +1,4 @@
-//! Those who wait in one line, and what each is to be told. Pure: the changes of the line's keys come in, in order.
+//! Tracks the waiters of one queue and decides their outcomes. Pure: callers pass in the queue's key changes in order.
 
 use std::{
     collections::BTreeMap,
@@ -10,14 +10,14 @@ use bytes::Bytes;
 use super::line::{Line, Rule};
 use crate::types::Revision;
 
-/// What somebody who waits wants to be told beside that it is its turn.
+/// The wait mode: the outcomes that end a wait, other than acquiring the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// Nothing, as with etcd: whose place is gone learns that when it would be its turn.
+    /// None. As in etcd, a waiter learns that its key is gone only when it would acquire the lock.
     Endless,
-    /// That its place is gone.
+    /// The waiter's key was deleted.
     WhileThere,
-    /// That it is not its turn yet.
+    /// The lock is not immediately available.
     None,
 }
 
@@ -25,11 +25,11 @@ pub enum Patience {
 pub enum Turn {
     Now,
     NotYet,
-    /// The place is gone.
+    /// The waiter's key is gone.
     Never,
 }
 
-/// Where somebody waits, for who gives up. Ordered so that of those with the same rule an older one is let in first.
+/// A waiter ID, used to cancel. Within a rule, older waiters sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seat {
     rule: Rule,
@@ -43,15 +43,14 @@ struct Waiter<W> {
     who: W,
 }
 
-/// A line, and those who wait in it by way of one runtime.
+/// A wait queue and its waiters on one runtime.
 ///
-/// Nobody is told anything before the line has come as far as the revision that made its place: those who came shortly before it are in
-/// it then.
+/// A waiter gets no outcome until the queue has reached its key's create revision, so that all earlier keys are known.
 pub struct Turns<W> {
     line: Line,
-    /// None: the line was not read yet.
+    /// The last revision seen, or `None` until the queue is read.
     seen: Option<Revision>,
-    /// Places that were given back, though their keys are still there.
+    /// Keys that were released but not yet deleted.
     released: BTreeMap<Bytes, Revision>,
     waiting: BTreeMap<Seat, Waiter<W>>,
     seats: u64,
@@ -64,7 +63,7 @@ impl<W> Default for Turns<W> {
 }
 
 impl<W> Turns<W> {
-    /// Keys of the line.
+    /// Returns the number of keys in the queue.
     #[must_use]
     pub fn places(&self) -> usize {
         self.line.len()
@@ -75,7 +74,7 @@ impl<W> Turns<W> {
         self.waiting.is_empty()
     }
 
-    /// How many wait by way of this runtime.
+    /// Returns the number of waiters on this runtime.
     #[must_use]
     pub fn waiters(&self) -> usize {
         self.waiting.len()
@@ -87,7 +86,7 @@ impl<W> Turns<W> {
         self.released.iter().filter(|(_, at)| **at < created).map(|(key, at)| (key.clone(), *at)).collect()
     }
 
-    /// The whole line, as of a revision, with the revisions that made its keys.
+    /// Replaces the queue with its keys and their create revisions as of `at`.
     pub fn read(&mut self, places: impl IntoIterator<Item = (Bytes, Revision)>, at: Revision) -> Vec<(W, Turn)> {
         self.line = Line::default();
         let released = std::mem::take(&mut self.released);
@@ -106,7 +105,7 @@ impl<W> Turns<W> {
         told
     }
 
-    /// A key of the line was put.
+    /// Records a put of a queue key.
     pub fn put(&mut self, key: Bytes, created: Revision, at: Revision) -> Vec<(W, Turn)> {
         if self.released.get(&key) != Some(&created) {
             self.line.enter(key, created);
@@ -117,8 +116,8 @@ impl<W> Turns<W> {
         told
     }
 
-    /// A place is given back by a holder who waits for nothing that it wrote: the next one need not wait until the log says so, for
-    /// whatever it does comes behind all that the holder did.
+    /// Releases a key whose holder has no pending writes. The next waiter need not wait for the delete to commit,
+    /// because its writes follow all of the holder's.
     pub fn release(&mut self, key: &Bytes, created: Revision) -> Vec<(W, Turn)> {
         let mut told = Vec::new();
         if self.line.has(key, created) {
@@ -145,7 +144,7 @@ impl<W> Turns<W> {
         told
     }
 
-    /// Somebody waits for the turn of a place. There may be something to tell at once.
+    /// Adds a waiter. Returns its ID and any immediate outcomes.
     pub fn wait(
         &mut self,
         (key, created): (Bytes, Revision),
@@ -163,12 +162,12 @@ impl<W> Turns<W> {
         (seat, told)
     }
 
-    /// Who was told, or gives up, waits no more.
+    /// Removes a waiter, if it is still waiting.
     pub fn give_up(&mut self, seat: Seat) {
         self.waiting.remove(&seat);
     }
 
-    /// All who wait, when the line cannot be followed.
+    /// Removes and returns all waiters, for when the queue can no longer be watched.
     pub fn dissolve(&mut self) -> impl Iterator<Item = W> + use<W> {
         std::mem::take(&mut self.waiting).into_values().map(|waiter| waiter.who)
     }
@@ -183,7 +182,7 @@ impl<W> Turns<W> {
         seats.into_iter().filter_map(|seat| self.waiting.remove(&seat)).map(|waiter| (waiter.who, turn)).collect()
     }
 
-    /// The rules that somebody waits by: as a rule one.
+    /// Returns the distinct rules in use, usually one.
     fn rules(&self) -> Vec<Rule> {
         let mut rules: Vec<Rule> = Vec::new();
         let mut next = self.waiting.first_key_value();
@@ -195,7 +194,7 @@ impl<W> Turns<W> {
         rules
     }
 
-    /// Whoever is let in now; and who does not want to wait learns that it is not.
+    /// Grants the lock to eligible waiters, and reports `NotYet` to those that will not wait.
     fn let_in(&mut self, told: &mut Vec<(W, Turn)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
@@ -255,12 +254,12 @@ mod tests {
         assert_eq!(turns.release(&place(1).0, Revision(9)), [], "another one of that name");
         assert_eq!(turns.release(&place(1).0, Revision(1)), [('b', Turn::Now)]);
         assert_eq!(turns.release(&place(1).0, Revision(1)), [], "it was given back already");
-        // The log may say first that it is there, and the line may be read anew.
+        // The release survives a late put and a reread of the queue.
         assert_eq!(turns.put(place(1).0, Revision(1), Revision(6)), []);
         assert_eq!(turns.read((1..5).map(place), Revision(7)), []);
         assert_eq!(turns.release(&place(2).0, Revision(2)), [('c', Turn::Now)]);
         assert_eq!(turns.delete(&place(1).0, Revision(8)), []);
-        // Whoever takes the name again stands in the line.
+        // A recreated key joins the queue again.
         assert_eq!(turns.put(place(1).0, Revision(9), Revision(9)), []);
         assert_eq!(turns.wait(place(1), ONE, Patience::None, 'a').1, [('a', Turn::Never)], "that is another place");
         assert_eq!(turns.delete(&place(2).0, Revision(10)), []);
@@ -287,7 +286,7 @@ mod tests {
         assert_eq!(turns.delete(&place(2).0, Revision(7)), [('b', Turn::Never)]);
         assert_eq!(turns.wait(place(2), ONE, Patience::WhileThere, 'b').1, [('b', Turn::Never)]);
         assert_eq!(turns.delete(&place(1).0, Revision(8)), [('c', Turn::Now)]);
-        // What was missed is found when the line is read again.
+        // Rereading the queue detects missed deletes.
         turns.wait(place(5), ONE, Patience::WhileThere, 'd');
         turns.wait(place(5), Rule::Shared, Patience::WhileThere, 'e');
         assert_eq!(turns.read([], Revision(20)), [('d', Turn::Never), ('e', Turn::Never)]);

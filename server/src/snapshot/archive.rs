@@ -1,7 +1,7 @@
-//! Writing: a view becomes numbered chunks, made when they are asked for.
+//! Writes a view as a snapshot, in numbered chunks generated on demand.
 //!
-//! Nothing of the archive is kept but the piece that is being cut into chunks, so the size of the state does not matter.
-//! Going back to an earlier chunk makes it again, from the last place before it that was noted down.
+//! Only the data being split into chunks is buffered, so memory does not depend on the state's size. An earlier chunk
+//! is regenerated from the nearest preceding checkpoint.
 
 use bytes::Bytes;
 
@@ -15,13 +15,13 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// Bytes of keys in the notes of places. Beyond it every second note is forgotten and notes are made half as often, so
-/// that going back costs at most a few thousandths of the archive.
+/// Maximum key bytes in checkpoints. Beyond it, every second checkpoint is dropped and the interval doubles, so a
+/// rewind costs at most a few thousandths of the snapshot.
 const MAX_NOTE_BYTES: usize = 4 << 20;
-/// Notes at most, for the same reason.
+/// Maximum number of checkpoints, enforced the same way.
 const MAX_NOTES: usize = 1_024;
 
-/// One numbered piece; all but the last are of one size, which both ends know.
+/// A numbered part of a snapshot. All but the last have the same size, which both ends know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     pub number: u64,
@@ -29,18 +29,18 @@ pub struct Chunk {
     pub last: bool,
 }
 
-/// The state of a view as an archive.
+/// A snapshot of a view.
 pub struct Archive {
     view: View,
     meta: ArchiveMeta,
-    /// What compaction let go as of the view is left out, whether this member still holds it or not.
+    /// Compacted history is omitted, even if this member still stores it.
     compacted: Revision,
     next: Place,
-    /// Stands at `next`, if the block before was the last that was made.
+    /// A cursor at `next`, kept between consecutive blocks.
     sweep: Option<Sweep>,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
-    /// What was made and not yet dropped, and where it begins.
+    /// Buffered output, starting at offset `ready_from`.
     ready: Vec<u8>,
     ready_from: u64,
     chunk_bytes: usize,
@@ -49,11 +49,11 @@ pub struct Archive {
     note_every: u64,
 }
 
-/// What comes next.
+/// The next part to generate.
 #[derive(Clone)]
 enum Place {
     Head,
-    /// Records of this family, by its place among all, behind the key.
+    /// The records after key `after` in the family with this index.
     Records {
         family: usize,
         after: Option<Vec<u8>>,
@@ -62,7 +62,7 @@ enum Place {
     Nothing,
 }
 
-/// All that is needed to go on from an offset.
+/// A checkpoint: the state needed to resume at an offset.
 struct Note {
     offset: u64,
     next: Place,
@@ -71,8 +71,7 @@ struct Note {
 }
 
 impl Archive {
-    /// `view` is the store after a whole entry, which is the one that `meta` names; `compacted` is its compacted
-    /// revision.
+    /// `view` must show the state after the complete entry that `meta` names. `compacted` is its compacted revision.
     #[must_use]
     pub fn new(view: View, meta: ArchiveMeta, compacted: Revision) -> Self {
         let counts = [0; Family::ALL.len()];
@@ -94,7 +93,7 @@ impl Archive {
         }
     }
 
-    /// Chunks of another size than [`CHUNK_BYTES`]: the simulator cuts small states into many.
+    /// Overrides [`CHUNK_BYTES`], so that the simulator can split small states into many chunks.
     #[must_use]
     pub fn in_chunks_of(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes;
@@ -107,20 +106,20 @@ impl Archive {
         &self.meta
     }
 
-    /// The chunk with this number; None behind the last one. Cheap for the same or the next one.
+    /// Returns a chunk, or `None` past the end. Cheap for the current or next chunk.
     #[must_use]
     pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
         self.chunk_with(number, &mut |_| {})
     }
 
-    /// As [`Archive::chunk`]; `progress` hears of the bytes of each record that is read for it.
+    /// Like [`Archive::chunk`], and calls `progress` with the size of each record read.
     #[must_use]
     pub fn chunk_with(&mut self, number: u64, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
         let from = number.checked_mul(self.chunk_bytes as u64)?;
         if from < self.ready_from {
             self.go_back(from);
         }
-        // One byte more than the chunk tells whether it is the last.
+        // Generate at least one extra byte to detect the last chunk.
         while self.ready_from + self.ready.len() as u64 <= from + self.chunk_bytes as u64 {
             if !self.make_more(from, progress) {
                 break;
@@ -148,7 +147,7 @@ impl Archive {
         self.ready.clear();
     }
 
-    /// Makes the head, a block or the end, and drops what lies before `wanted`. False: there is no more.
+    /// Generates the header, a block or the footer, and drops data before `wanted`. Returns false at the end.
     fn make_more(&mut self, wanted: u64, progress: &mut dyn FnMut(usize)) -> bool {
         let made_to = self.ready_from + self.ready.len() as u64;
         self.note(made_to);
@@ -175,10 +174,10 @@ impl Archive {
         true
     }
 
-    /// The next block of a family; None when it has no more records.
+    /// Returns a family's next block, or `None` if it has no more records.
     fn block(&mut self, place: usize, after: Option<Vec<u8>>, progress: &mut dyn FnMut(usize)) -> Option<Vec<u8>> {
         let family = Family::ALL[place];
-        // The first key behind `after`; or where a family begins, of which the change log may be long gone below.
+        // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
         let begin = || match family {
             Family::Log if self.compacted.0 > 0 => Key::Log { revision: self.compacted, sub: Sub(0) }.encode(),
             _ => Vec::new(),
@@ -218,7 +217,7 @@ impl Archive {
         self.notes.push(Note { offset, next: self.next.clone(), digest: self.digest.clone(), counts: self.counts });
         self.note_bytes += self.notes.last().map_or(0, Note::bytes);
         while self.notes.len() > 2 && (self.notes.len() > MAX_NOTES || self.note_bytes > MAX_NOTE_BYTES) {
-            // The first one stays: it is the beginning.
+            // Always keep the first checkpoint, at offset 0.
             let mut keep = false;
             self.notes.retain(|_| {
                 keep = !keep;
@@ -239,11 +238,10 @@ impl Note {
     }
 }
 
-/// Marks of work under way are the member's own, and what compaction let go may be there on one member and gone on
-/// another.
+/// Returns whether to include a record. Resume points are local, and members drop compacted history at different times.
 fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
     match family {
-        // All but the marks, whatever comes to stand here later: a member that misses a part differs for ever.
+        // Include all other keys, even future ones: a member that missed one would diverge permanently.
         Family::Meta => !matches!(Key::decode(family, key), Ok(Key::Meta(MetaKey::Resume))),
         // The flag of a removed member (`members::table`).
         Family::Members if mutants::is(Mutant::ArchiveForgetsRemoved) => value.get(1) != Some(&2),

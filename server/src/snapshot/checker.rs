@@ -1,6 +1,6 @@
-//! Reading: bytes in, in order and in pieces of any size; whole blocks of records out.
+//! Parses a snapshot from chunks of any size into complete blocks of records.
 //!
-//! The same judge looks at what arrives, at what a restart finds on disk, and at what is put into the store.
+//! The same validator runs on received data, on files found at restart, and during install.
 
 use bytes::{Bytes, BytesMut};
 
@@ -17,17 +17,17 @@ pub struct Records {
     pub records: Vec<(Bytes, Bytes)>,
 }
 
-/// Judges an archive from its first byte to its last.
+/// Validates every byte of a snapshot.
 pub struct Checker {
     waits_for: Next,
-    /// Bytes that are not a whole block yet, and where they begin.
+    /// The bytes of an incomplete block, starting at offset `at`.
     pending: BytesMut,
     at: u64,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
     /// The last record's family and key.
     last: Option<(Family, Bytes)>,
-    /// The value of the applied index, which says where the state stands.
+    /// The applied-index record, which holds the state's position.
     applied: Option<Bytes>,
 }
 
@@ -57,7 +57,7 @@ impl Checker {
         }
     }
 
-    /// What the head says, once it was seen.
+    /// Returns the header's metadata, once parsed.
     #[must_use]
     pub fn meta(&self) -> Option<&ArchiveMeta> {
         match &self.waits_for {
@@ -66,26 +66,25 @@ impl Checker {
         }
     }
 
-    /// All was seen and all of it fits.
+    /// Returns whether the snapshot is complete and valid.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         matches!(self.waits_for, Next::Nothing(_))
     }
 
-    /// The value under `meta` of the applied index, once its block was seen. Who knows what it means compares it with
-    /// the head.
+    /// Returns the applied-index record from `meta`, once seen. The caller decodes it and compares it with the header.
     #[must_use]
     pub fn applied(&self) -> Option<&Bytes> {
         self.applied.as_ref()
     }
 
-    /// Takes the next bytes; hands each block that they complete to `each`.
+    /// Consumes more bytes and passes each completed block to `each`.
     ///
     /// # Errors
-    /// What is wrong, for good: what came before must not be used either.
+    /// Fails if the snapshot is invalid. Earlier blocks must then be discarded too.
     pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
         self.pending.extend_from_slice(bytes);
-        // Each turn takes bytes off `pending`, or ends.
+        // Each iteration consumes bytes or returns.
         loop {
             match &self.waits_for {
                 Next::Head => {

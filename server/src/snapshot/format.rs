@@ -1,4 +1,4 @@
-//! The bytes of an archive: a head, blocks of records, an end. `docs/disk-format.md` is the same in prose.
+//! The snapshot format: a header, blocks of records and a footer. See also `docs/disk-format.md`.
 //!
 //! ```text
 //! head   8 magic, u32 version, u32 length of the ConfState, u64 cluster, u64 index, u64 term, u64 revision,
@@ -8,7 +8,9 @@
 //! end    a block of family ffffffff without records; body: for each family u64 number of records, then the digest of
 //!        everything in front of the end
 //! ```
-//! Little-endian. The digest is against accidents, as the checksums are; who may send an archive is decided elsewhere.
+//!
+//! Integers are little-endian. The digest and checksums detect only accidental corruption; senders are authorized
+//! elsewhere.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
@@ -22,29 +24,28 @@ use crate::{
 };
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
-/// What is written; all from 1 on are read. They differ in their [`Digest`].
+/// The version written. All versions from 1 are readable, and differ only in their [`Digest`].
 pub(super) const VERSION: u32 = 2;
 pub(super) const HEAD_FIXED: usize = 48;
-/// In front of a block's body.
+/// Size of a block header.
 pub(super) const BLOCK_HEAD: usize = 16;
 
-/// The piece in which an archive travels: large enough that its frame and its acknowledgement cost nothing beside it,
-/// small enough that a slow link moves one in a second (2 Mbit/s).
+/// Transfer chunk size. Large enough to amortize framing and acknowledgement, and small enough to take one second at 2
+/// Mbit/s.
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// A block takes no further record once its body has this size: what a damaged bit costs at most to find.
+/// Body size at which a block is closed. Bounds the data read before corruption is detected.
 pub(super) const BLOCK_TARGET: usize = 64 << 10;
-/// The largest body that is believed. A single record makes a block of its own; one of `log` holds a key and two values,
-/// each of which came in one log entry.
+/// Maximum accepted body size. It fits the largest `log` record: a key and two values, each from one log entry.
 pub(super) const MAX_BLOCK: usize = 2 * crate::types::MAX_ENTRY_BYTES + 2 * BLOCK_TARGET;
 /// Seven voters take 80 bytes.
 pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 
-/// The number of the end among the families.
+/// The family code of the footer.
 const END: u32 = u32::MAX;
 const DIGEST: usize = 20;
 const COUNTS: usize = 8 * Family::ALL.len();
 
-/// Bytes that are not the archive they should be.
+/// Why a snapshot is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     #[error("it is not an archive")]
@@ -65,12 +66,12 @@ pub enum Broken {
     Short,
 }
 
-/// Of all bytes in front of the end.
+/// The digest of all bytes before the footer.
 #[derive(Clone)]
 pub(super) enum Digest {
-    /// Version 1. On a processor without instructions for it, it was half of the work of a transfer.
+    /// Used by version 1. Without CPU support, it takes half the work of a transfer.
     Sha1(Sha1),
-    /// XXH3 of 128 bits without a seed, big-endian, and four zeros.
+    /// Unseeded 128-bit XXH3, big-endian, followed by four zero bytes.
     Xxh3(Box<XxHash3_128>),
 }
 
@@ -79,7 +80,7 @@ impl Digest {
         Self::Xxh3(Box::new(XxHash3_128::new()))
     }
 
-    /// For the archive that begins with this head.
+    /// Selects the digest by the header's version.
     pub(super) fn of_head(head: &[u8]) -> Self {
         if u32_at(head, 8) == 1 { Self::Sha1(Sha1::new()) } else { Self::new() }
     }
@@ -103,7 +104,7 @@ impl Digest {
     }
 }
 
-/// Disk values; never renumber.
+/// Returns a family's on-disk code. Never renumber these.
 pub(super) fn family_code(family: Family) -> u32 {
     match family {
         Family::Cur => 1,
@@ -139,7 +140,7 @@ pub(super) fn write_head(meta: &ArchiveMeta, out: &mut Vec<u8>) {
     out.extend_from_slice(&crc.to_le_bytes());
 }
 
-/// What the bytes begin with, and how many bytes that takes; None: more of them are needed.
+/// Parses the header and returns it with its length, or `None` if more bytes are needed.
 pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(ArchiveMeta, usize)>, Broken> {
     if !bytes.starts_with(&MAGIC[..bytes.len().min(8)]) {
         return Err(Broken::NotOne);
@@ -181,7 +182,7 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     pub(super) fn new(family: Family) -> Self {
-        // Its last record goes beyond the target.
+        // The last record overshoots the target.
         let mut bytes = Vec::with_capacity(2 * BLOCK_TARGET);
         bytes.resize(BLOCK_HEAD, 0);
         Self { family, count: 0, bytes }
@@ -204,13 +205,13 @@ impl BlockWriter {
     }
 
     /// # Panics
-    /// If a single record is larger than a block may be, which the limit on requests excludes.
+    /// Panics if a record exceeds the maximum block size, which the request size limit prevents.
     pub(super) fn finish(self) -> Vec<u8> {
         seal(family_code(self.family), self.count, self.bytes)
     }
 }
 
-/// The end of an archive.
+/// Encodes the snapshot's footer.
 pub(super) fn write_end(counts: &[u64; Family::ALL.len()], digest: Digest) -> Vec<u8> {
     let mut bytes = vec![0; BLOCK_HEAD];
     counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
@@ -233,13 +234,14 @@ fn checksum(block: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&block[..12]), &block[BLOCK_HEAD..])
 }
 
-/// A sound block.
+/// A valid block.
 pub(super) enum Block {
     Records { family: Family, count: u32, body: Bytes },
     End { counts: [u64; Family::ALL.len()], digest: [u8; DIGEST] },
 }
 
-/// The length of the block that begins here, head included; None: more bytes are needed. `at` is for messages.
+/// Returns the next block's length including its header, or `None` if more bytes are needed. `at` is the offset for
+/// errors.
 pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, Broken> {
     if bytes.len() < BLOCK_HEAD {
         return Ok(None);
@@ -249,7 +251,7 @@ pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, Broke
     if fits { Ok(Some(BLOCK_HEAD + length)) } else { Err(Broken::Block(at)) }
 }
 
-/// Reads the whole block that `bytes` are.
+/// Parses `bytes` as exactly one block.
 pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, Broken> {
     if checksum(bytes) != u32_at(bytes, 12) {
         return Err(Broken::Checksum(at));

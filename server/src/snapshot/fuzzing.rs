@@ -1,4 +1,4 @@
-//! An archive of any bytes, as it comes from a member, from a disk or out of a file.
+//! Fuzzes snapshot parsing, for data from a peer, the disk or a backup file.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::{
 
 type Found = (Vec<Records>, Result<Option<ArchiveMeta>, Broken>);
 
-/// The first byte says how the rest comes.
+/// The first byte selects the chunk size and whether to fix the checksums.
 pub(crate) fn archive(input: &[u8]) {
     let Some((&how, bytes)) = input.split_first() else { return };
     let mut bytes = bytes.to_vec();
@@ -33,7 +33,7 @@ pub(crate) fn archive(input: &[u8]) {
     assert_eq!(passing(&file, 1 + usize::from(how)), whole);
 }
 
-/// Records, and what they are the state of if all of it is there.
+/// Returns the records, and the metadata if the snapshot is complete.
 fn read(bytes: &[u8], piece: usize) -> Found {
     let (mut checker, mut records) = (Checker::new(), Vec::new());
     let judged = bytes.chunks(piece).try_for_each(|piece| checker.push(piece, &mut |block| records.push(block)));
@@ -41,7 +41,7 @@ fn read(bytes: &[u8], piece: usize) -> Found {
     (records, judged.map(|()| meta))
 }
 
-/// A store that is filled from the archive gives an archive of the same records.
+/// Checks that a store loaded from the snapshot exports the same records.
 fn copy(meta: &ArchiveMeta, records: &[Records]) {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
@@ -75,7 +75,7 @@ fn passing(file: &[u8], piece: usize) -> Option<ArchiveMeta> {
     passing.finish(&mut |_| {}).ok()
 }
 
-/// Makes the checksums good, and the end's counts and digest, so that what they cover is looked at.
+/// Fixes the checksums, counts and digest, so that fuzzing reaches the data they cover.
 fn seal(bytes: &mut [u8]) {
     let put = |bytes: &mut [u8], at: usize, crc: u32| bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
     if bytes.len() < format::HEAD_FIXED {

@@ -1,10 +1,10 @@
-//! An archive in a file: padded and with a digest at its end, which is what etcd's tools look for in a snapshot.
+//! Snapshot files, with the padding and trailing digest that etcd's tools expect.
 //!
 //! ```text
 //! archive, zeros, 8 magic, u64 length of the archive, SHA-256 of all in front
 //! ```
-//! What is in front of the digest is a multiple of 512 bytes, so a file with a digest is told from one that lost it by
-//! its size alone.
+//!
+//! The data before the digest is a multiple of 512 bytes, so the file size alone shows whether the digest is present.
 
 use ring::digest::{Context, SHA256};
 
@@ -16,13 +16,13 @@ use super::{
 const MAGIC: &[u8; 8] = b"CNCLVEND";
 const ALIGNMENT: u64 = 512;
 const DIGEST: usize = 32;
-/// What a file ends with: magic, length, digest.
+/// Size of the trailer: magic, length and digest.
 pub const SAVED_TAIL_BYTES: usize = 16 + DIGEST;
 
-/// The most that may follow an archive.
+/// Maximum size of padding and trailer.
 const END_BYTES: usize = ALIGNMENT as usize - 1 + SAVED_TAIL_BYTES;
 
-/// Makes the end of a file while what is in front of it passes by.
+/// Computes a file's trailer from the streamed snapshot.
 pub struct Saving {
     digest: Context,
     bytes: u64,
@@ -40,13 +40,13 @@ impl Saving {
         Self { digest: Context::new(&SHA256), bytes: 0 }
     }
 
-    /// The next bytes of the archive.
+    /// Adds the next bytes of the snapshot.
     pub fn pass(&mut self, archive: &[u8]) {
         self.digest.update(archive);
         self.bytes += archive.len() as u64;
     }
 
-    /// What follows the archive.
+    /// Returns the padding and trailer.
     #[must_use]
     pub fn end(mut self) -> Vec<u8> {
         let unpadded = self.bytes + 16;
@@ -60,21 +60,21 @@ impl Saving {
     }
 }
 
-/// Judges a file from its first byte to its last. What it hands out counts only once [`Saved::finish`] said so.
+/// Validates every byte of a snapshot file. Its records are valid only once [`Saved::finish`] succeeds.
 pub struct Saved {
     checker: Checker,
     digest: Context,
-    /// Bytes of the archive, of the padding and the digest, that have not come.
+    /// Bytes of the snapshot that have not arrived yet.
     archive: u64,
     padding: u64,
     tail: Vec<u8>,
 }
 
 impl Saved {
-    /// `tail` are the last bytes of a file of this length.
+    /// Creates a validator from a file's length and last bytes.
     ///
     /// # Errors
-    /// If no archive ends so.
+    /// Fails if the trailer is invalid.
     pub fn new(length: u64, tail: &[u8; SAVED_TAIL_BYTES]) -> Result<Self, Broken> {
         if !tail.starts_with(MAGIC) {
             return Err(Broken::NotOne);
@@ -88,14 +88,14 @@ impl Saved {
         Ok(Self { checker: Checker::new(), digest: Context::new(&SHA256), archive, padding, tail: Vec::new() })
     }
 
-    /// How many bytes at the beginning of the file are the archive, as its end says.
+    /// Returns the snapshot's length according to the trailer.
     #[must_use]
     pub fn archive_bytes(&self) -> u64 {
         self.archive
     }
 
     /// # Errors
-    /// What is wrong, for good.
+    /// Fails permanently if the data is invalid.
     pub fn push(&mut self, mut bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
         let mut take = |left: &mut u64| {
             let count = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes.len());
@@ -116,10 +116,10 @@ impl Saved {
         Ok(())
     }
 
-    /// What the file holds, if all of it is sound.
+    /// Returns the snapshot's metadata.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Fails if the file is incomplete or corrupt.
     pub fn finish(mut self) -> Result<ArchiveMeta, Broken> {
         if self.tail.len() < SAVED_TAIL_BYTES || !self.checker.is_whole() {
             return Err(Broken::Short);
@@ -132,8 +132,8 @@ impl Saved {
     }
 }
 
-/// Judges a file that passes by and whose length nobody knows yet. Only its end says where the archive ends, so what may
-/// belong to the end is held back.
+/// Validates a streamed snapshot file of unknown length. Only the trailer gives the snapshot's length, so bytes that
+/// may be padding or trailer are held back.
 pub struct Passing {
     saved: Saved,
     held: Vec<u8>,
@@ -149,7 +149,7 @@ impl Default for Passing {
 impl Passing {
     #[must_use]
     pub fn new() -> Self {
-        // Until the end is known, all that is not held back belongs to the archive.
+        // Until the trailer is known, all bytes not held back belong to the snapshot.
         let saved = Saved {
             checker: Checker::new(),
             digest: Context::new(&SHA256),
@@ -161,7 +161,7 @@ impl Passing {
     }
 
     /// # Errors
-    /// What is wrong, for good.
+    /// Fails permanently if the data is invalid.
     pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
         self.bytes += bytes.len() as u64;
         self.held.extend_from_slice(bytes);
@@ -171,14 +171,14 @@ impl Passing {
         Ok(())
     }
 
-    /// What passed, if all of it was sound.
+    /// Returns the snapshot's metadata.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Fails if the stream was incomplete or corrupt.
     pub fn finish(mut self, each: &mut dyn FnMut(Records)) -> Result<ArchiveMeta, Broken> {
         let tail = self.held.last_chunk().ok_or(Broken::Short)?;
         let end = Saved::new(self.bytes, tail).map_err(|why| match why {
-            // It began as one.
+            // The header was valid, so the file is truncated.
             Broken::NotOne if self.saved.checker.meta().is_some() => Broken::Short,
             why => why,
         })?;

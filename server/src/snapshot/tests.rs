@@ -1,4 +1,4 @@
-//! What is written reads back, on both engines; damage is seen; transfers end whole whatever the connection does.
+//! Tests round trips on both engines, corruption detection and interrupted transfers.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -26,7 +26,7 @@ type Dump = Vec<(Family, Vec<u8>, Vec<u8>)>;
 
 const COMPACTED: Revision = Revision(40);
 
-/// Records in every family, below and above what is compacted, with `big` bytes in some values.
+/// Writes records on both sides of the compacted revision, with `big` bytes in some values.
 fn fill(engine: &Engine, big: usize) {
     let mut batch = Batch::new(engine.view());
     for number in 1..=90_i64 {
@@ -73,7 +73,7 @@ fn bytes_of(archive: &mut Archive) -> Vec<u8> {
     all
 }
 
-/// Everything that a member must get.
+/// Returns the records that a snapshot must contain.
 fn wanted(engine: &Engine) -> Dump {
     let view = engine.view();
     let mut all = Vec::new();
@@ -90,7 +90,7 @@ fn wanted(engine: &Engine) -> Dump {
     all
 }
 
-/// All records, if the bytes are a whole archive.
+/// Returns all records of a complete snapshot.
 fn read(bytes: &[u8], piece: usize) -> Result<Dump, Broken> {
     let (mut checker, mut all) = (Checker::new(), Vec::new());
     for piece in bytes.chunks(piece) {
@@ -109,7 +109,7 @@ fn both_engines_write_the_same() {
     let (twin, rocks) = (Engine::memory(), Engine::open(folder.path(), &small).unwrap());
     fill(&twin, 300_000);
     fill(&rocks, 300_000);
-    // One of them has given its history back.
+    // Only one engine drops its compacted history.
     rocks.rewrite_history(COMPACTED);
     let (left, right) = (bytes_of(&mut archive(&twin)), bytes_of(&mut archive(&rocks)));
     assert!(left == right, "{} and {} bytes", left.len(), right.len());
@@ -136,7 +136,7 @@ fn any_chunk_can_be_asked_for_again() {
     assert_eq!(archive.chunk(u64::MAX), None);
 }
 
-/// The view is what is archived, whatever is written meanwhile.
+/// Concurrent writes do not affect a snapshot of a view.
 #[test]
 fn what_is_written_meanwhile_is_not_in_it() {
     let engine = Engine::memory();
@@ -217,7 +217,7 @@ fn every_cut_is_seen() {
         assert_eq!(read(&sound[..end], 64), Err(Broken::Short), "{end}");
     }
     assert_eq!(read(&[&sound[..], &[0]].concat(), 64), Err(Broken::End));
-    // Blocks that are sound by themselves, without one of them, or in another order.
+    // Individually valid blocks that are missing, reordered or repeated.
     let block = |at: usize| at + 16 + u32::from_le_bytes(sound[at..at + 4].try_into().unwrap()) as usize;
     let first = 48 + meta().conf_state.len() + 4;
     let (second, third) = (block(first), block(block(first)));
@@ -238,14 +238,14 @@ fn garbage_is_refused() {
         bytes.extend((0..rng.random_range(1..200)).map(|_| rng.random::<u8>()));
         assert!(read(&bytes, rng.random_range(1..300)).is_err(), "round {round}");
     }
-    // Lengths that are not there set no memory aside.
+    // A declared length alone allocates no memory.
     let mut huge = sound[..48 + meta().conf_state.len() + 4].to_vec();
     huge.extend_from_slice(&(u32::MAX - 1).to_le_bytes());
     huge.extend_from_slice(&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
     assert!(matches!(read(&huge, 64), Err(Broken::Block(_))));
 }
 
-/// A link that delivers in order, until it is cut and loses what is under way.
+/// Uses an ordered link that loses in-flight data when it is cut.
 #[test]
 fn transfers_end_whole_whatever_is_cut() {
     let engine = Engine::memory();
@@ -284,7 +284,7 @@ fn transfers_end_whole_whatever_is_cut() {
                     cuts += 1;
                     link.clear();
                     if rng.random_bool(0.3) {
-                        // The receiver begins again with what is on its disk, some of which it may not have any more.
+                        // The receiver restarts from its disk, which may have lost some chunks.
                         restarts += 1;
                         let keep = rng.random_range(0..=receiver.have());
                         receiver = Receiver::new(meta());
@@ -298,7 +298,7 @@ fn transfers_end_whole_whatever_is_cut() {
                             break;
                         }
                     } else if receiver.have() > 0 && rng.random_bool(0.5) {
-                        // A connection that delivers what an older one delivered already.
+                        // The new connection repeats a chunk that was already delivered.
                         link.extend(Archive::new(engine.view(), meta(), COMPACTED).chunk(receiver.have() - 1));
                     }
                     sender.begin(Term(9));
@@ -352,7 +352,7 @@ fn answers_that_make_no_sense_end_the_transfer() {
     assert_eq!(sender.next_chunk(&mut |_| {}), None);
 }
 
-/// The archive as a file.
+/// Returns the snapshot with its file trailer.
 fn saved(archive: &[u8]) -> Vec<u8> {
     let mut saving = Saving::new();
     archive.chunks(1000).for_each(|chunk| saving.pass(chunk));
@@ -361,7 +361,7 @@ fn saved(archive: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Judges a file in pieces of this size.
+/// Validates a file in chunks of this size.
 fn judge_saved(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
     let tail = file.last_chunk().ok_or(Broken::Short)?;
     let mut saved = Saved::new(file.len() as u64, tail)?;
@@ -369,7 +369,7 @@ fn judge_saved(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
     saved.finish()
 }
 
-/// The same by the judge that does not know how long it is.
+/// Validates a file as a stream of unknown length.
 fn judge_passing(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
     let mut passing = Passing::new();
     file.chunks(piece).try_for_each(|piece| passing.push(piece, &mut |_| {}))?;

@@ -1,5 +1,5 @@
-//! The two ends of a transfer: plain structs that decide everything. A shell moves what they say over a connection, and
-//! a new connection goes on with the same structs, or with new ones.
+//! The state machines for both ends of a snapshot transfer. They do no I/O. After a reconnect, a transfer resumes with
+//! the same or new instances.
 
 use super::{
     Archive, ArchiveMeta, Checker, Chunk, Records,
@@ -7,14 +7,14 @@ use super::{
 };
 use crate::types::Term;
 
-/// Chunks that are on their way. At 256 KiB each this fills a link of 1 Gbit/s and 16 ms, and is what a connection
-/// holds of an archive in memory: 2 MiB.
+/// Maximum chunks in flight. At 256 KiB each, this uses 2 MiB per connection and fills a 1 Gbit/s link with 16 ms
+/// latency.
 pub const WINDOW_CHUNKS: u64 = 8;
 
-/// From who has the archive.
+/// A message from the snapshot's sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToReceiver {
-    /// First on every connection: which archive, and the term of the leader that sends it.
+    /// The first message on every connection: the snapshot's metadata and the sending leader's term.
     Begin {
         meta: ArchiveMeta,
         term: Term,
@@ -22,42 +22,42 @@ pub enum ToReceiver {
     Chunk(Chunk),
 }
 
-/// From who wants it.
+/// A message from the snapshot's receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ToSender {
-    /// The answer to the beginning and to chunks: it has all chunks below this number.
+    /// The response to `Begin` and to chunks: the receiver has all chunks below this number.
     Have(u64),
-    /// It has all of it, on disk.
+    /// The entire snapshot is on the receiver's disk.
     Staged,
     Refused(Refusal),
 }
 
-/// Why an archive is not taken. The sender gives up; raft will ask for another one if it still needs one.
+/// Why a snapshot was rejected. The sender stops, and Raft requests another if needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another one is being received or put in.
+    /// Another snapshot is being received or installed.
     Busy,
-    /// The receiver's state is as new, or of another cluster.
+    /// The receiver's state is at least as new, or belongs to another cluster.
     Unwanted,
     /// The receiver's disk is full.
     NoSpace,
-    /// What came is not the archive that was announced; what was kept of it is gone.
+    /// The data does not match the announced snapshot and was discarded.
     Broken,
 }
 
-/// What the receiver's answer means for the transfer.
+/// The state of a transfer after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     GoesOn,
     Done,
-    /// Refused, or an answer that makes no sense: the connection is of no more use.
+    /// The response is a rejection or invalid, so the connection is unusable.
     Over,
 }
 
-/// Hands out chunks as fast as the receiver has them.
+/// Produces chunks as fast as the receiver acknowledges them.
 pub struct Sender {
     archive: Archive,
-    /// The receiver has all chunks below; it says so before any chunk is sent.
+    /// The number of chunks that the receiver has. Reported before any chunk is sent.
     have: Option<u64>,
     next: u64,
     end: Option<u64>,
@@ -74,19 +74,19 @@ impl Sender {
         self.archive.meta()
     }
 
-    /// What a new connection begins with. What is under way on an older one is forgotten.
+    /// Returns the first message for a new connection, and forgets chunks in flight on the old one.
     pub fn begin(&mut self, term: Term) -> ToReceiver {
         self.have = None;
         ToReceiver::Begin { meta: self.archive.meta().clone(), term }
     }
 
-    /// The next chunk to send; None while the window is full, before the receiver said what it has, and at the end.
-    /// `progress`: as of [`Archive::chunk_with`].
+    /// Returns the next chunk, or `None` before the receiver's first response, while the window is full, and at the
+    /// end. See [`Archive::chunk_with`] for `progress`.
     pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
         if self.next >= self.have?.saturating_add(WINDOW_CHUNKS) || self.end.is_some_and(|end| self.next >= end) {
             return None;
         }
-        // None only if the receiver says that it has more than there is; its checks will find out.
+        // `None` only if the receiver claims more chunks than exist, which its own checks will detect.
         let chunk = self.archive.chunk_with(self.next, progress)?;
         self.next += 1;
         if chunk.last {
@@ -106,14 +106,14 @@ impl Sender {
                 self.have = Some(chunks);
                 Verdict::GoesOn
             }
-            // Whoever has put in all of it wants no more, and its word of that to raft may be lost.
+            // A receiver that installed the snapshot reports `Unwanted`, and its Raft response may have been lost.
             (ToSender::Staged | ToSender::Refused(Refusal::Unwanted), _) => Verdict::Done,
             (ToSender::Have(_) | ToSender::Refused(_), _) => Verdict::Over,
         }
     }
 }
 
-/// Judges chunks in order.
+/// Validates chunks in order.
 pub struct Receiver {
     meta: ArchiveMeta,
     checker: Checker,
@@ -122,14 +122,14 @@ pub struct Receiver {
     chunk_bytes: usize,
 }
 
-/// What a chunk is.
+/// The action to take for a valid chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judged {
-    /// Write it there.
+    /// Write it at this offset.
     Write { offset: u64 },
-    /// As [`Judged::Write`], and with it the archive is whole.
+    /// Like [`Judged::Write`], and the snapshot is then complete.
     Last { offset: u64 },
-    /// It was taken before: a connection that was cut sent it already.
+    /// Ignore it: an earlier connection already delivered it.
     Again,
 }
 
@@ -139,7 +139,7 @@ impl Receiver {
         Self { meta, checker: Checker::new(), next: 0, chunk_bytes: CHUNK_BYTES }
     }
 
-    /// As [`Archive::in_chunks_of`].
+    /// See [`Archive::in_chunks_of`].
     #[must_use]
     pub fn in_chunks_of(self, bytes: usize) -> Self {
         Self { chunk_bytes: bytes, ..self }
@@ -150,20 +150,20 @@ impl Receiver {
         &self.meta
     }
 
-    /// All chunks below are here.
+    /// Returns the number of chunks received.
     #[must_use]
     pub fn have(&self) -> u64 {
         self.next
     }
 
-    /// The value of the applied index within the archive.
+    /// Returns the snapshot's applied-index record.
     #[must_use]
     pub fn applied(&self) -> Option<&bytes::Bytes> {
         self.checker.applied()
     }
 
     /// # Errors
-    /// If it is not a chunk of the archive that was announced. The receiver must not be used any more.
+    /// Fails if the chunk does not belong to the announced snapshot. The receiver must then be discarded.
     pub fn chunk(&mut self, chunk: &Chunk) -> Result<Judged, Broken> {
         if chunk.number < self.next {
             return Ok(Judged::Again);

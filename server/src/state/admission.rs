@@ -1,7 +1,7 @@
-//! What an alarm refuses, and what a request costs of the quota.
+//! Rejects commands during alarms, and estimates their quota cost.
 //!
-//! Both are etcd's, because clients and dashboards reckon with them: while a member has no space, what adds keys or leases
-//! is refused and what takes them away goes on; while the members differ, nothing that changes the key space is let in.
+//! Both follow etcd, because clients and dashboards depend on them. NOSPACE rejects commands that add keys or leases,
+//! but allows removals. CORRUPT rejects all changes to the key space.
 
 use conclave_proto::{
     conclave::raft::v1::command::Kind,
@@ -10,12 +10,12 @@ use conclave_proto::{
 
 use crate::{alarm::Raised, error::Error};
 
-/// etcd's estimate of what a key needs beside its bytes (`kvOverhead`).
+/// etcd's estimated overhead per key (`kvOverhead`).
 const KEY_COST: u64 = 256;
-/// The same of a lease (`leaseOverhead`).
+/// etcd's estimated overhead per lease (`leaseOverhead`).
 const LEASE_COST: u64 = 64;
 
-/// Whether the alarms that stand refuse a command.
+/// Fails if an active alarm forbids the command.
 pub(super) fn refuse(raised: Raised, kind: &Kind) -> Result<(), Error> {
     if raised == Raised::default() {
         return Ok(());
@@ -82,7 +82,7 @@ fn put_cost(put: &pb::PutRequest) -> u64 {
     KEY_COST + (put.key.len() + put.value.len()) as u64
 }
 
-/// The dearer branch. A txn is as deep as its checks allow.
+/// Returns the cost of the more expensive branch. Validation bounds the recursion.
 fn txn_cost(txn: &pb::TxnRequest) -> u64 {
     let branch = |ops: &[pb::RequestOp]| ops.iter().map(op_cost).sum::<u64>();
     branch(&txn.success).max(branch(&txn.failure))

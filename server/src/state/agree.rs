@@ -1,4 +1,4 @@
-//! Versions and levels in the state: who published what, and what the members agreed upon.
+//! Applies commands for member versions, the cluster version and the feature level.
 
 use conclave_proto::conclave::raft::v1 as entry;
 
@@ -20,7 +20,7 @@ pub(super) fn member_version(work: &mut Work<'_>, r: &entry::MemberVersion) -> R
     Ok(Reply::Done)
 }
 
-/// Checked here too, since between the check at the door and this entry another downgrade may have begun.
+/// Repeats the API's check, because another downgrade may have started since.
 pub(super) fn downgrade(work: &mut Work<'_>, r: &entry::Downgrade) -> Result<Reply, Error> {
     let mut agreed = version::cluster(work.read());
     if r.enabled {
@@ -34,7 +34,7 @@ pub(super) fn downgrade(work: &mut Work<'_>, r: &entry::Downgrade) -> Result<Rep
     Ok(Reply::Done)
 }
 
-/// Whether the cluster can go back to `target`: etcd's checks in etcd's order.
+/// Checks that the cluster can downgrade to `target`, with etcd's checks in etcd's order.
 pub fn check_downgrade(agreed: &version::Agreed, target: Version) -> Result<(), Error> {
     let cluster = agreed.cluster.ok_or(Error::ClusterVersionUnavailable)?;
     if !may_downgrade(cluster, target) {
@@ -53,8 +53,8 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
     Reply::Done
 }
 
-/// What was agreed upon is never taken back: entries of that level may be in the log. So the leader's word is not enough:
-/// since it looked, a voter may have gone back to an earlier program, or a learner with one may have got a vote.
+/// Raises the feature level. This is irreversible, because the log may then hold entries of that level. Voters are
+/// therefore rechecked: since the leader's check, one may have been downgraded, or an older learner promoted.
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
     let is_able = |id| version::member(work.read(), id).is_some_and(|able| able.level >= r.level);

@@ -1,4 +1,4 @@
-//! Committed entries in, what they did out; one engine write between, and a new view for readers after.
+//! Applies committed entries in one engine write, publishes a new read view, and returns the results.
 
 use std::sync::Arc;
 
@@ -38,15 +38,15 @@ pub struct State {
     pub(super) engine: Engine,
     limits: Limits,
     pub(super) settled: Settled,
-    /// An entry of which a crash left pieces; it is the next one to be applied.
+    /// The resume point of an entry that a crash left partially written. That entry is applied next.
     pub(super) mark: Option<Mark>,
-    /// An archive is on its way into another store.
+    /// A snapshot being installed into a replacement store.
     pub(super) installing: Option<Installing>,
-    /// What the table of alarms says, so that it need not be read for each entry.
+    /// The active alarms, cached to avoid a read per entry.
     pub(super) raised: Raised,
-    /// Authentication is on: the same.
+    /// Whether authentication is enabled (cached).
     pub(super) guarded: bool,
-    /// Which prefixes have a quota: the same.
+    /// The prefixes that have a quota (cached).
     pub(super) prefixes: Arc<Prefixes>,
     pub(super) published: Published,
     watched: bool,
@@ -55,7 +55,7 @@ pub struct State {
 }
 
 impl State {
-    /// Opens the state that the engine holds. A fresh store stands at revision 1 with nothing applied.
+    /// Opens the engine's state. A new store is at revision 1 with nothing applied.
     #[must_use]
     pub fn open(engine: Engine) -> Self {
         Self::open_with(engine, Limits::default())
@@ -93,8 +93,8 @@ impl State {
         }
     }
 
-    /// Whether anybody may want to be told of what is applied next. If not, [`Events::TooMany`](super::Events) stands for all
-    /// changes: who comes to watch later reads them.
+    /// Sets whether watchers may need events. If not, all changes are reported as [`Events::TooMany`](super::Events),
+    /// and later watchers read them from the change log.
     pub fn set_watched(&mut self, watched: bool) {
         self.watched = watched;
     }
@@ -113,7 +113,7 @@ impl State {
         self.published.load_full()
     }
 
-    /// Where the newest view stands for all readers.
+    /// Returns the shared handle to the latest read view.
     #[must_use]
     pub fn published(&self) -> Published {
         Arc::clone(&self.published)
@@ -130,8 +130,8 @@ impl State {
         &self.settled.conf_state
     }
 
-    /// An entry of which a crash left pieces. Until it is applied the published view shows half of it, so nothing may be
-    /// answered from there. It was committed, so it will come.
+    /// Returns the entry that a crash left partially written. The published view must not serve requests until it is
+    /// applied. It is committed, so it will be.
     #[must_use]
     pub fn unfinished(&self) -> Option<LogIndex> {
         self.mark.as_ref().map(|mark| mark.index)
@@ -153,17 +153,17 @@ impl State {
         self.engine.flush();
     }
 
-    /// Applies committed entries in order in one engine write (more where they are too wide), and publishes the view.
+    /// Applies committed entries in order and publishes the view. Uses one engine write unless they are too large.
     ///
-    /// Entries at or below the applied index are skipped: after a crash the log is applied again from the last flush on,
-    /// and what the store has already must not happen twice.
+    /// Entries at or below the applied index are skipped, because the log is replayed from the last flush after a
+    /// crash.
     ///
-    /// On `Err` this member must stop: it met an entry that it may not apply. Nothing of that entry is in the store.
+    /// On `Err`, the member must stop. The offending entry has not changed the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
         self.apply_with(entries, || {})
     }
 
-    /// As [`State::apply`]; `halfway` is called when all is worked out, before the last engine write.
+    /// Like [`State::apply`], but calls `halfway` just before the last engine write.
     pub fn apply_with(&mut self, entries: Vec<Committed>, halfway: fn()) -> Result<Vec<Applied>, Stop> {
         assert!(self.installing.is_none(), "nothing is applied while another state is on its way");
         let mut writer = self.writer();
@@ -188,8 +188,8 @@ impl State {
         Ok(done)
     }
 
-    /// Begins on the view that readers have: this is the only writer, and it published what it wrote last. Taking
-    /// another view would take RocksDB's lock twice more for each batch.
+    /// Creates a writer on the published view, which is current because there is only one writer. A new view would take
+    /// RocksDB's lock twice more per batch.
     fn writer(&self) -> Writer {
         Writer::new(
             self.engine.clone(),
@@ -200,8 +200,7 @@ impl State {
         )
     }
 
-    /// Writes the batch and lets readers see it. The view is published before anyone is answered, so whoever was
-    /// answered reads what he wrote.
+    /// Writes the batch and publishes the view. This precedes all responses, so clients read their own writes.
     fn commit(&mut self, writer: &mut Writer) {
         writer.write(&self.settled);
         self.published.store(Arc::new(ReadView {
@@ -247,7 +246,7 @@ impl State {
         }
         self.settled.applied = index;
         self.settled.term = term;
-        // A compaction rewrites what is left to be rewritten, which is less after a crash in it.
+        // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
         let written =
             if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
         let at = self.settled.position;
@@ -272,8 +271,8 @@ impl State {
             return;
         }
         let mark = self.mark.take();
-        // In front of the window, which would tell anybody what somebody else was answered. An entry of which pieces were
-        // written was judged before the first of them.
+        // Authorize before the idempotency lookup, which could leak another caller's response. A partially written
+        // entry was authorized before its first write.
         if self.guarded
             && mark.is_none()
             && let Err(error) = judge(&writer.batch, header, kind)
@@ -290,7 +289,7 @@ impl State {
             Some(Slot::Free(key)) => Some(key),
             None => None,
         };
-        // In front of the window: what is refused now may be done when it is asked for again.
+        // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
         if let Err(error) = admission::refuse(self.raised, kind) {
             assert!(mark.is_none(), "an entry of which pieces were written was let in");
             applied.reply = Err(error);
@@ -328,7 +327,7 @@ impl State {
     }
 }
 
-/// Whether who proposed the entry has the right to it now.
+/// Checks that the entry's caller is authorized in the current state.
 fn judge(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) -> Decision {
     if mutants::is(Mutant::AlarmDropsAuth) && Raised::read(read) != Raised::default() {
         return Ok(());
@@ -337,7 +336,7 @@ fn judge(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) 
     authorize(read, caller, &Request::of(kind, caller))
 }
 
-/// Tells again what was answered when the request was applied first. Nothing is changed.
+/// Rebuilds the response to a request that was already applied. Changes nothing.
 fn retell(
     writer: &mut Writer,
     settled: &Settled,
@@ -361,7 +360,7 @@ fn retell(
     }
 }
 
-/// A hole in the log, or a log that goes back, would make this member differ from the others without anyone noticing.
+/// Rejects a gap or regression in the log, which would make this member diverge silently.
 fn check_order(applied: LogIndex, committed: &Committed) -> Result<(), Stop> {
     if committed.index != applied.next() {
         return Err(Stop::Hole { applied, index: committed.index });
@@ -369,7 +368,7 @@ fn check_order(applied: LogIndex, committed: &Committed) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Lets an entry in that this program understands as its proposer did.
+/// Checks that this version supports the entry's feature level and command.
 fn admit(index: LogIndex, entry: entry::Entry) -> Result<(entry::Header, entry::Command), Stop> {
     let header = entry.header.unwrap_or_default();
     if header.required_level > LEVEL {
@@ -382,8 +381,8 @@ fn admit(index: LogIndex, entry: entry::Entry) -> Result<(entry::Header, entry::
 }
 
 impl State {
-    /// What a crash now would leave: (applied index, compacted revision). The log may be cut, and history be dropped,
-    /// only below these.
+    /// Returns the durable applied index and compacted revision. The log may be truncated, and history dropped, only
+    /// below these.
     #[must_use]
     pub fn persisted(engine: &Engine) -> (LogIndex, Revision) {
         let settled = engine.persisted(MetaKey::Applied).map_or_else(Settled::fresh, |value| decode_settled(&value));

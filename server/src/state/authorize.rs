@@ -1,12 +1,11 @@
-//! The one door: whether somebody may have what is asked for.
+//! The single authorization check for all requests.
 //!
-//! [`authorize`] is asked twice. The api asks before anything is done or read, on the state from which it answers; apply asks
-//! again, on the state as of the entry, because rights may have changed between. Both give it a [`Request`], a closed list:
-//! each call of the wire contract and each command of the log is one of them by a `match` without a wildcard, so that what
-//! is new does not compile before somebody decided.
+//! [`authorize`] runs twice. The API calls it before any read or write, on the state that it responds from. Apply calls
+//! it again as of the entry, because permissions may have changed. Every RPC and log command maps to a [`Request`] by
+//! an exhaustive `match`, so a new one does not compile until it is classified.
 //!
-//! The rules are etcd's (its `server/auth/store.go`, `apply/auth.go`), and so is the order of the refusals: nobody, an old
-//! revision, no right. What is different is in `docs/etcd-compatibility.md`.
+//! The rules follow etcd (`server/auth/store.go`, `apply/auth.go`), as does the order of errors: no user, old revision,
+//! no permission. See `docs/etcd-compatibility.md` for differences.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -28,12 +27,12 @@ use crate::{
     types::LeaseId,
 };
 
-/// What is asked for, as far as rights go. Ranges are as the client sent them.
+/// The access that a request needs. Ranges are as the client sent them.
 #[derive(Clone, Copy, Debug)]
 pub enum Request<'a> {
-    /// Needs no right: it tells nothing that is kept, or is how one comes to a right, or a member asks.
+    /// Needs no permission: it reveals no stored data, authenticates a user, or comes from a member.
     Open,
-    /// Needs a user, whichever.
+    /// Needs any authenticated user.
     AnyUser,
     Root,
     /// A read or a watch.
@@ -42,25 +41,25 @@ pub enum Request<'a> {
         range_end: &'a [u8],
     },
     Put(&'a pb::PutRequest),
-    /// Of a key that begins so; which one, nobody knows before.
+    /// A put of a key that is not known in advance, under this prefix.
     PutBelow(&'a pb::PutRequest),
     DeleteRange(&'a pb::DeleteRangeRequest),
     Txn(&'a pb::TxnRequest),
-    /// To end a lease, or to keep it alive, is to write the keys on it.
+    /// Revoking or renewing a lease counts as writing its keys.
     WriteLease(LeaseId),
-    /// To be told the keys on a lease.
+    /// Lists a lease's keys.
     ReadLease(LeaseId),
-    /// To be told which leases there are.
+    /// Lists all leases.
     ReadLeases,
-    /// Users may look at themselves.
+    /// Users may read their own record.
     User(&'a str),
-    /// Users may look at roles that they have.
+    /// Users may read their own roles.
     Role(&'a str),
 }
 
 impl<'a> Request<'a> {
-    /// What a command of the log asks for. No call leads to the commands of members; where both propose the same command,
-    /// a field that only members set tells them apart.
+    /// Classifies a log command. Clients cannot propose internal commands. Where both can propose a command, a field
+    /// that only members set distinguishes them.
     #[must_use]
     pub fn of(kind: &'a Kind, caller: Option<&Caller>) -> Self {
         match kind {
@@ -106,10 +105,10 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Why not, if not.
+/// The result of an authorization check.
 pub type Decision = Result<(), Error>;
 
-/// Whether `caller` may have what is asked for, in the state that `read` shows. No caller: nobody said who it is.
+/// Checks that `caller` may make the request in the state `read`. `None` is an anonymous caller.
 pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
     let status = auth::status(read);
     if !status.enabled || matches!(request, Request::Open) {
@@ -125,11 +124,11 @@ pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_
 struct Judge<'a, R> {
     read: &'a R,
     caller: &'a Caller,
-    /// None: there is no such user any more.
+    /// `None` if the user no longer exists.
     user: Option<User>,
     is_root: bool,
     status: Status,
-    /// Made once, though a txn asks for each of its operations.
+    /// Cached, because a transaction checks each of its operations.
     reads: OnceCell<Rights>,
     writes: OnceCell<Rights>,
     /// Leases that an earlier put of this request was checked for.
@@ -157,14 +156,14 @@ impl<R: Read> Judge<'_, R> {
         }
     }
 
-    /// A user looks at what is its own. A token from before its password was changed shows nobody.
+    /// Allows access to the user's own data, unless the token predates a password change.
     fn allow(&self, own: bool, otherwise: Error) -> Decision {
         let outdated = self.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
         if own && !outdated { Ok(()) } else { Err(otherwise) }
     }
 
-    /// As in etcd an old revision is good enough here, since the role is looked up now; but not one from before the user got
-    /// the password that it has, which a token may outlive.
+    /// Requires the root role. As in etcd, an old auth revision is accepted because the role is looked up now. A token
+    /// that predates the current password is rejected.
     fn root(&self) -> Decision {
         match &self.user {
             None => Err(Error::UserNotFound),
@@ -174,7 +173,7 @@ impl<R: Read> Judge<'_, R> {
         }
     }
 
-    /// The user, if what it shows was made in the present auth revision.
+    /// Returns the user if its credentials are from the current auth revision.
     fn present(&self) -> Result<&User, Error> {
         if self.caller.auth_revision < self.status.revision {
             return Err(Error::AuthOldRevision);
@@ -198,7 +197,7 @@ impl<R: Read> Judge<'_, R> {
         Err(Error::PermissionDenied)
     }
 
-    /// Whoever hangs a key on a lease could not revoke the lease if another key on it were not his to write.
+    /// Attaching a key to a lease requires write access to the lease's other keys, as revoking it does.
     fn put(&self, r: &pb::PutRequest) -> Decision {
         self.range(&r.key, &[], Access::Write)?;
         if r.lease != 0 && self.checked_leases.borrow_mut().insert(r.lease) {
@@ -217,7 +216,7 @@ impl<R: Read> Judge<'_, R> {
         if r.prev_kv { self.range(&r.key, &r.range_end, Access::Read) } else { Ok(()) }
     }
 
-    /// All of it, whichever branch will be taken: which one is would tell what the compares found.
+    /// Checks both branches, because checking only the one taken would leak the comparison results.
     fn txn(&self, r: &pb::TxnRequest) -> Decision {
         for compare in &r.compare {
             self.range(&compare.key, &compare.range_end, Access::Read)?;
@@ -239,7 +238,7 @@ impl<R: Read> Judge<'_, R> {
         if self.root().is_ok() || self.holds_keys(id, access)? { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
-    /// Whether all keys on the lease are the user's. Goes from one permitted range to the next, not from key to key.
+    /// Returns whether the user may access all keys of the lease. Seeks once per permitted range, not per key.
     fn holds_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
         while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {

@@ -1,4 +1,4 @@
-//! What each command does to the state. Guards first, in one straight line, then the change.
+//! Applies each command to the state. All checks run before any change.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -21,10 +21,10 @@ use crate::{
     types::{LeaseId, MemberId, Revision, Sub, Term},
 };
 
-/// Lease keys read at a time while leases end: one may hold more keys than fit in memory.
+/// Keys read per step when revoking leases, which may hold more keys than fit in memory.
 const REVOKE_STEP: usize = 1_000;
 
-/// Where in the log the entry stands, for commands that only count in the term in which they were proposed.
+/// An entry's terms, for commands that are valid only in the term in which they were proposed.
 #[derive(Clone, Copy)]
 pub(super) struct Terms {
     pub(super) proposed: Term,
@@ -32,7 +32,7 @@ pub(super) struct Terms {
 }
 
 impl Terms {
-    /// What only the leader of a term can know was proposed in another one, and is not true any more.
+    /// Returns whether the entry committed in another term, which makes the proposing leader's knowledge stale.
     fn are_two(self) -> bool {
         self.proposed != self.committed
     }
@@ -93,7 +93,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
     }
 }
 
-/// etcd lists what was changed: the alarm that stands now, or that stood.
+/// Raises or clears an alarm. As in etcd, the response lists the affected alarm.
 fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
     let mut alarms = Vec::new();
     if work.begin_op() {
@@ -115,7 +115,7 @@ fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
     Ok(Reply::Alarm(pb::AlarmResponse { header: header(work.at().revision), alarms }))
 }
 
-/// What can fail in a put, on the state as it is.
+/// Validates a put against the current state.
 pub(super) fn check_put(read: &impl Read, r: &pb::PutRequest) -> Result<(), Error> {
     if r.lease != 0 && lease::get(read, LeaseId(r.lease)).is_none() {
         return Err(Error::LeaseNotFound);
@@ -126,7 +126,7 @@ pub(super) fn check_put(read: &impl Read, r: &pb::PutRequest) -> Result<(), Erro
     Ok(())
 }
 
-/// Whether the puts fit into what is left of the quotas that their prefixes have.
+/// Checks that the puts fit their prefixes' quotas.
 pub(super) fn check_room<'r>(work: &Work<'_>, puts: impl IntoIterator<Item = &'r pb::PutRequest>) -> Result<(), Error> {
     let mut demand = quotas::Demand::default();
     for r in puts.into_iter().filter(|r| !r.ignore_value) {
@@ -135,14 +135,14 @@ pub(super) fn check_room<'r>(work: &Work<'_>, puts: impl IntoIterator<Item = &'r
     demand.check(work.read())
 }
 
-/// No two of them get the same number, and a later one gets a higher one.
+/// Puts a key with a unique, increasing number as its suffix.
 fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Error> {
     let given = r.put.as_ref().ok_or(Error::EmptyKey)?;
     let numbered = pb::PutRequest { key: numbered(&given.key, work.makes()), ..given.clone() };
     if work.is_first() {
         check_put(work.read(), &numbered)?;
         check_room(work, [&numbered])?;
-        // Somebody wrote it by hand. The next attempt makes another one.
+        // A client wrote this key directly. A retry gets another key once the revision has advanced.
         if mvcc::get(work.read(), &numbered.key).is_some() {
             return Err(Error::DuplicateKey);
         }
@@ -224,8 +224,8 @@ fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Resu
         if lease::get(work.read(), id).is_some() {
             return Err(Error::LeaseExist);
         }
-        // The proposer raised the TTL to the least that its election timeout allows; a lease of no time at all would
-        // have run out before it was granted.
+        // The proposer already raised the TTL to the minimum for its election timeout. A zero TTL would expire before
+        // it was granted.
         let grant = lease::Grant { ttl_ms: r.ttl_ms.max(1_000), index: work.index() };
         lease::grant(work.batch(), id, grant);
         work.leases.push(LeaseEffect::Granted { id, grant, term: terms.committed });
@@ -250,11 +250,11 @@ fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Er
     Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(work.at().revision) }))
 }
 
-/// Ends what ran out by a leader's clock, all of it in one revision.
+/// Revokes the leases that the leader found expired, all in one revision.
 ///
-/// It counts only in the term in which it was proposed: under the next leader the leases have been given more time, and a
-/// client may have been told so. It counts only for the grants that ran out: a client may have revoked a lease and been
-/// granted another one of the same id, both in front of this entry.
+/// Applies only in the term in which it was proposed: a new leader extends the leases, and may have reported that to a
+/// client. Applies only to the grants that expired: a lease may have been revoked and granted again with the same ID
+/// before this entry.
 fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Reply {
     if terms.are_two() && !mutants::is(StaleExpiry) {
         return Reply::Done;
@@ -275,7 +275,7 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Re
     Reply::Expired(ended)
 }
 
-/// Deletes all keys of the leases, by lease and key, and then the leases. `ids` ascends.
+/// Deletes the leases' keys in lease and key order, then the leases. `ids` must be sorted.
 fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     let (mut rest, mut from) = (ids, Vec::new());
     loop {
@@ -296,8 +296,8 @@ fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
     }
 }
 
-/// Notes what the leader's clock says is left of leases, or that it is all of them. Under another leader the numbers mean
-/// nothing, and another grant under the same id is another lease.
+/// Checkpoints the remaining time of leases, or resets it to the full TTL. Ignored in another term, and for another
+/// grant with the same ID.
 fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Terms) -> Reply {
     if terms.proposed != terms.committed {
         return Reply::Done;

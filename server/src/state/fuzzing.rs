@@ -1,4 +1,4 @@
-//! Entries of the log, whatever they hold: a member that cannot go on takes all others with it, for they have the same log.
+//! Fuzzes apply with arbitrary entries. An entry that crashes one member crashes all, because they share the log.
 
 use conclave_proto::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 
@@ -14,7 +14,7 @@ use crate::{
 
 const TERM: Term = Term(1);
 
-/// Entries, each behind its length in two bytes.
+/// `input` holds entries with two-byte length prefixes.
 pub(crate) fn commands(mut input: &[u8]) {
     let mut entries = Vec::new();
     while let Some((length, rest)) = input.split_first_chunk() {

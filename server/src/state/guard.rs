@@ -1,8 +1,6 @@
-//! What can be said of a request without looking at the key space. The door makes these checks before it proposes,
-//! so that a request that can never succeed costs no log entry.
+//! Request validation that needs no state. The API runs it before proposing, so an invalid request costs no log entry.
 //!
-//! The order of the checks is etcd's (`api/v3rpc/key.go`): of two mistakes in one request, a client must be told the
-//! same one.
+//! The checks are in etcd's order (`api/v3rpc/key.go`), so a request with two errors gets the same one as from etcd.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +14,7 @@ use conclave_proto::etcdserverpb::{
 use super::spans::Spans;
 use crate::error::Error;
 
-/// The longest idempotency key that is remembered. A key is an id, not a document; with [`super::WINDOW_KEYS`] it bounds
-/// what clients can make the window hold.
+/// Maximum length of an idempotency key. With [`super::WINDOW_KEYS`], it bounds the size of the idempotency window.
 pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 256;
 
 pub fn check_idempotency_key(key: &[u8]) -> Result<(), Error> {
@@ -37,7 +34,7 @@ pub fn check_range(r: &pb::RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// A RangeStream sends keys as it finds them, so what would need all of them first is refused.
+/// A RangeStream sends keys as it finds them, so options that need all keys first are rejected.
 pub fn check_range_stream(r: &pb::RangeRequest) -> Result<(), Error> {
     check_range(r)?;
     let by_key = r.sort_target == SortTarget::Key as i32 && r.sort_order == SortOrder::Ascend as i32;
@@ -70,10 +67,10 @@ pub fn check_delete_range(r: &pb::DeleteRangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Shape first (empty keys, too many operations, options), then keys that would be written twice.
+/// Checks the structure (empty keys, operation count, options), then duplicate writes.
 ///
-/// `max_ops` bounds the longest list of each level, and a nested txn gets what its parent left over, so the depth of
-/// the recursion is bounded by it too.
+/// `max_ops` bounds the longest list at each level. A nested transaction gets its parent's remainder, which also bounds
+/// the recursion.
 pub fn check_txn(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_shape(r, max_ops)?;
     written(&r.success)?;
@@ -101,10 +98,10 @@ fn check_shape(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// What [`check_txn`] lets nested transactions multiply: everything in them together, and how deep they go.
+/// Bounds the depth and total operations of nested transactions, which can multiply under [`check_txn`] alone.
 ///
 /// # Errors
-/// `TooManyOps`.
+/// Returns `TooManyOps` if either limit is exceeded.
 pub fn check_nesting(r: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Result<(), Error> {
     fn count(r: &pb::TxnRequest, left: &mut usize, depth: usize) -> Result<(), Error> {
         let here = r.compare.len() + r.success.len() + r.failure.len();
@@ -120,19 +117,17 @@ pub fn check_nesting(r: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Re
     count(r, &mut left, max_depth)
 }
 
-/// What a list of operations may write.
+/// The keys that a list of operations may write.
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a Bytes>,
     deletes: Spans,
 }
 
-/// Refuses two puts of one key, and a put of a key that a delete covers, unless they stand in branches of which only one
-/// runs.
+/// Rejects two puts of one key, or a put of a key that a delete covers, unless they are in mutually exclusive branches.
 ///
-/// Two of etcd's gaps are kept, because a client must get the same answer from both: a put in one nested txn and a
-/// delete of the same key in a *later* one beside it pass, and so does every delete with `range_end` `"\0"`. Such a
-/// request changes one key twice in one revision.
+/// For compatibility, two cases that etcd misses also pass: a put in a nested transaction with a delete of that key in
+/// a *later* sibling, and any delete with `range_end` `"\0"`. Such a request changes one key twice in one revision.
 fn written(ops: &[pb::RequestOp]) -> Result<Written<'_>, Error> {
     let mut all = Written::default();
     for op in ops {

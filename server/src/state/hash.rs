@@ -1,7 +1,8 @@
-//! Maintenance.Hash: one number for all that this member holds.
+//! Maintenance.Hash: a hash of this member's entire state.
 //!
-//! etcd hashes the whole of its file, so its number is its own. Ours is over the records that an archive has, but for where
-//! the state stands: members that applied the same entries have the same number, whatever compaction has dropped where.
+//! etcd hashes its whole file, so its values are not comparable with these. Conclave hashes the records of a snapshot,
+//! except the applied position. Members that applied the same entries get the same hash, regardless of how much
+//! compacted history they retain.
 
 use crate::{
     engine::{Family, Key, MetaKey, Read, droppable},
@@ -10,18 +11,18 @@ use crate::{
     types::Revision,
 };
 
-/// Compactions that may overtake a hash before it is given up: they come minutes apart.
+/// Attempts before giving up on concurrent compactions, which are normally minutes apart.
 const TRIES: usize = 5;
 
-/// The number, and the revision that it is of. Reads everything.
+/// Reads the entire state and returns its hash and revision.
 ///
 /// # Errors
-/// `Compacted` if compactions overtook it again and again.
+/// Returns `Compacted` if a compaction interrupts every attempt.
 pub fn hash(published: &Published) -> Result<(u32, Revision), Error> {
     for _ in 0..TRIES {
         let view = published.load_full();
         let number = hash_view(&view);
-        // What a compaction dropped meanwhile is missing from the view.
+        // A concurrent compaction may have removed records from the view.
         if published.load().position.compacted == view.position.compacted {
             return Ok((number, view.position.revision));
         }
@@ -53,7 +54,7 @@ fn length(bytes: &[u8]) -> [u8; 8] {
     (bytes.len() as u64).to_le_bytes()
 }
 
-/// The mark of work under way is the member's own, and so is how far it has applied.
+/// Excludes compacted history and the member-local resume point and applied index.
 fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
     match family {
         Family::Meta => {

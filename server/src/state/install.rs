@@ -1,8 +1,8 @@
-//! The state is exchanged for the one in an archive, in pieces.
+//! Replaces the state with a snapshot, batch by batch.
 //!
-//! The pieces fill another store, which takes the place of this one when it is whole: at once, and durably. Readers keep
-//! the view that they have until then. A crash leaves the old state or the new one (`tests::install` enumerates them);
-//! whoever finds the old one at a start, and a raft log that begins behind it, puts the archive in again.
+//! The batches fill a new store, which replaces the current one atomically and durably when complete. Readers keep
+//! their view until then. A crash leaves either the old or the new state (`tests::install` enumerates the cases). If
+//! start-up finds the old state and a Raft log that starts after it, it installs the snapshot again.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::{
     types::{LogIndex, Revision, Term},
 };
 
-/// Where a state stands, as its own records say.
+/// A state's position, according to its own records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
     pub index: LogIndex,
@@ -31,7 +31,7 @@ pub struct Point {
 }
 
 impl Point {
-    /// Of the value that lies under `meta` as the applied index; None if it cannot be read.
+    /// Decodes the applied-index record from `meta`. Returns `None` if it is invalid.
     #[must_use]
     pub fn of_value(value: &Bytes) -> Option<Self> {
         let settled = Settled::decode(value)?;
@@ -44,14 +44,14 @@ impl Point {
         })
     }
 
-    /// That value, for a state that remembers no request.
+    /// Encodes the applied-index record, with an empty idempotency window.
     #[must_use]
     pub fn into_value(self) -> Bytes {
         let Self { index: applied, term, revision, compacted, conf_state } = self;
         Settled { applied, term, position: Position { revision, compacted }, conf_state, ..Settled::fresh() }.encode()
     }
 
-    /// Of a view that shows the state after a whole entry; None if it shows anything else.
+    /// Returns a view's position, or `None` unless it shows the state after a complete entry.
     #[must_use]
     pub fn of_view(view: &View) -> Option<Self> {
         let in_pieces = view.get(&Key::Meta(MetaKey::Resume)).is_some();
@@ -60,30 +60,30 @@ impl Point {
     }
 }
 
-/// An archive of which another store is being made.
+/// A snapshot install in progress.
 pub(super) struct Installing {
     index: LogIndex,
     term: Term,
-    /// The value of the applied index, once it came.
+    /// The applied-index record, once seen.
     applied: Option<Bytes>,
     store: Replacement,
 }
 
 impl State {
-    /// Begins another store, for the state after entry (`index`, `term`). From here on only [`State::install_piece`] and
-    /// [`State::install_end`] may be called, or this again.
+    /// Starts a replacement store for the state after entry (`index`, `term`). Afterwards, only this method,
+    /// [`State::install_piece`] and [`State::install_end`] may be called.
     ///
     /// # Panics
-    /// If the state is as new already: nothing that was applied is ever taken back.
+    /// Panics if `index` is already applied: the state never moves backwards.
     pub fn install_begin(&mut self, index: LogIndex, term: Term) {
         assert!(index > self.settled.applied, "a state is only exchanged for a later one");
         self.installing = Some(Installing { index, term, applied: None, store: self.engine.replacement() });
     }
 
-    /// Writes records, which rise by family and key over all pieces.
+    /// Writes records, which must ascend by family and key across all calls.
     ///
     /// # Panics
-    /// If it was not begun, or the records are not of this program's format: they were checked when they came.
+    /// Panics if no install is in progress or a record is invalid. Records are validated on receipt.
     pub fn install_piece<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
         let Installing { applied, store, .. } = self.installing.as_mut().expect("a piece follows a beginning");
         for (family, key, value) in records {
@@ -95,10 +95,10 @@ impl State {
         }
     }
 
-    /// The other store takes the place of this one, durably, and readers see it.
+    /// Switches durably to the new store and publishes its view.
     ///
     /// # Panics
-    /// If what was put in is not the state that was announced.
+    /// Panics if the installed state is not the one announced.
     pub fn install_end(&mut self) -> Arc<ReadView> {
         let Installing { index, term, applied, store } = self.installing.take().expect("an end follows a beginning");
         let value = applied.expect("an archive was found whole before it is put in");

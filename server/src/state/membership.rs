@@ -1,14 +1,13 @@
-//! Changes of the membership: the table of members and raft's configuration, in one batch.
+//! Applies membership changes to the member table and Raft's configuration in one batch.
 //!
-//! A command that raft must take part in counts only in an entry of raft's kind for it ([`Committed::membership`]). Then
-//! the entry says what becomes of raft's configuration whatever else happens, so that raft, which waits for it, goes on:
-//! [`Reconfigured`] is the answer, with or without a change.
+//! A command that changes Raft's configuration is valid only in a conf change entry ([`Committed::membership`]). Raft
+//! waits for the result, so every such entry yields a [`Reconfigured`], even if nothing changes.
 //!
-//! A member that is added as a voter is a learner to raft until it comes: clients see a voter that has not started, as
-//! etcd has it, and the cluster goes on without it. Its first data folder's claim is the change that lets it vote.
+//! A member added as a voter is a Raft learner until it joins. Clients see an unstarted voter, as in etcd, but the
+//! quorum does not depend on it. It becomes a voter when its first data directory claims the ID.
 //!
-//! The guards are etcd's, in its order, with its texts; what depends on a member's settings or on what only a leader knows
-//! is carried by the command.
+//! The checks, their order and their errors follow etcd. The command carries any input that depends on member settings
+//! or leader state.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
@@ -32,10 +31,10 @@ pub fn changes_membership(kind: &Kind) -> bool {
     }
 }
 
-/// Judges a command that changes raft's configuration, and carries it out.
+/// Validates and applies a command that changes Raft's configuration.
 pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op() {
-        // By mistake or by malice it stands in an entry of which raft knows nothing.
+        // Reject the command outside a conf change entry, where Raft would not see it.
         if !work.is_of_raft() {
             return Err(Error::NotCapable);
         }
@@ -55,7 +54,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
             _ => unreachable!("only what changes the membership comes here"),
         };
         let before = configuration(work);
-        // The leader proposes one change at a time, and none while two majorities are needed.
+        // The leader proposes one change at a time, and none during a joint configuration.
         let after = before.after(change).ok_or(Error::Unhealthy)?;
         carry_out(work, &members, kind, change);
         work.reconfigured = Some(Reconfigured { change: Some(change), conf_state: after.encode() });
@@ -70,7 +69,7 @@ fn configuration(work: &Work<'_>) -> Configuration {
 }
 
 fn find(members: &[Member], id: u64) -> Result<&Member, Error> {
-    // A removed id is not found either, as etcd's clients are told.
+    // As in etcd, a removed ID is also reported as not found.
     members.iter().find(|member| member.id.0 == id).ok_or(Error::MemberNotFound)
 }
 
@@ -96,14 +95,14 @@ fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Chan
     if mutants::is(Mutant::LearnerVotes) {
         return Ok(Change::Voter(id));
     }
-    // Whoever is to vote does so from the entry on by which it comes: no quorum ever waits for somebody who has not.
+    // A voter gets its vote only when it joins, so a quorum never waits for an unstarted member.
     Ok(Change::Learner(id))
 }
 
 fn remove(members: &[Member], r: &entry::MemberRemove) -> Result<Change, Error> {
     let member = find(members, r.id)?;
     let others = members.iter().filter(|other| !other.learner && other.id != member.id).count();
-    // The last voter never goes: nobody could bring anybody back.
+    // Never remove the last voter: no member could be added afterwards.
     if !member.learner && (others == 0 || (r.strict && !members::may_remove_voter(members, member.id))) {
         return Err(Error::MemberNotEnoughStarted);
     }
@@ -135,7 +134,7 @@ fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error
     Ok(Change::Replace { old: old.id, new: new.id })
 }
 
-/// The same change in the table of members. A voter that is being replaced stays in it until its vote is over.
+/// Applies the change to the member table. A replaced voter stays in it until the joint configuration ends.
 fn carry_out(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Change) {
     work.members_changed = true;
     match (kind, change) {
@@ -154,7 +153,7 @@ fn carry_out(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Chang
     }
 }
 
-/// The leader leaves the joint configuration: whoever votes no more leaves the cluster.
+/// Leaves the joint configuration and removes the outgoing voters.
 pub(super) fn leave(work: &mut Work<'_>) {
     let before = configuration(work);
     let Some(after) = before.after(Change::Leave) else { return };
@@ -165,7 +164,7 @@ pub(super) fn leave(work: &mut Work<'_>) {
     work.reconfigured = Some(Reconfigured { change: Some(Change::Leave), conf_state: after.encode() });
 }
 
-/// Where a member is reached by the others; raft knows nothing of it.
+/// Updates a member's peer URLs. Raft is not involved.
 pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Reply, Error> {
     if work.begin_op() {
         let members = members::all(work.read());
@@ -186,11 +185,11 @@ enum Claimed {
     Before,
 }
 
-/// A data folder claims an id: the first one gets it, and asking twice is asking once.
+/// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
 fn claim(members: &[Member], r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
-        // Whoever asked for it saw another table.
+        // The proposer saw an outdated member table.
         Joined::Awaited if member.learner == r.voter => Err(Error::Unhealthy),
         Joined::Awaited if r.incarnation != 0 => Ok(Claimed::Now),
         Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),
@@ -204,7 +203,7 @@ fn admit(work: &mut Work<'_>, members: &[Member], r: &entry::MemberJoin) {
     work.members_changed = true;
 }
 
-/// A learner comes; for raft it has been there since it was added.
+/// Records that a learner has joined. Raft has included it since it was added.
 pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
     if work.begin_op() {
         let members = members::all(work.read());
@@ -232,7 +231,7 @@ fn listed(work: &Work<'_>) -> Reply {
     Reply::Members(members::all(work.read()))
 }
 
-/// What raft is told of an entry of its own kind that changed nothing.
+/// Returns the result of a conf change entry that changed nothing.
 pub(super) fn unchanged(conf_state: &Bytes) -> Reconfigured {
     Reconfigured { change: None, conf_state: conf_state.clone() }
 }

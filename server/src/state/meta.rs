@@ -1,5 +1,5 @@
-//! The two values that say where the state stands: one after whole entries, one within an entry that is written in
-//! pieces. Both are written in the batch that they speak of, so they are true whatever a crash leaves.
+//! The two records of the state's position: one after complete entries, and one within an entry that spans several
+//! batches. Each is written in the batch that it describes, so both are accurate after a crash.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
@@ -13,14 +13,12 @@ use crate::{
 /// First byte of both values.
 const VERSION: u8 = 1;
 
-/// Where the state stands after the last entry that was applied as a whole.
+/// The state's position after the last completely applied entry.
 ///
-/// Everything that must agree lies in one value: a store that is a prefix of what was written has one of them, and it is
-/// the right one.
+/// All fields that must agree are in one value, so they are consistent for any prefix of the writes.
 ///
-/// Value, version 1: varints of applied index and term; of revision and of compacted revision + 1 (which is 0 while
-/// nothing was compacted); of the oldest and of the next age in the window of remembered requests; then raft's ConfState
-/// to the end.
+/// A version 1 value has varints for the applied index, term, revision, compacted revision + 1 (0 if never compacted),
+/// and the oldest and next age in the idempotency window. The rest is Raft's ConfState.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settled {
     pub(super) applied: LogIndex,
@@ -31,7 +29,7 @@ pub(super) struct Settled {
 }
 
 impl Settled {
-    /// A store in which nothing was ever written.
+    /// Returns the position of an empty store.
     pub(super) fn fresh() -> Self {
         Self {
             applied: LogIndex(0),
@@ -71,14 +69,13 @@ impl Settled {
     }
 }
 
-/// How far an entry came that was too wide for one batch.
+/// The resume point of an entry that is too large for one batch.
 ///
-/// Its compares were evaluated on a state that is gone when the first piece is written, so what they said is kept, and
-/// with it all that the entry's outcome will need. What each operation before `op` wrote is in the store. Of `op` itself,
-/// always a delete of a range or the revocation of a lease, some keys are deleted already; the rest are found by doing it
-/// again.
+/// The first batch changes the state that the comparisons saw, so their results are stored, with everything else that
+/// the outcome needs. Operations before `op` are fully written. If `op` is a range delete or lease revocation, it may
+/// be partly done; repeating it deletes the remaining keys.
 ///
-/// Value, version 1: varints of index, revision, sub and op; then the outcome as in `requests`.
+/// A version 1 value has varints for index, revision, sub and op, then the outcome as in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) index: LogIndex,
@@ -86,7 +83,7 @@ pub(super) struct Mark {
     pub(super) revision: Revision,
     /// The first sub-revision that is free.
     pub(super) sub: Sub,
-    /// Place of the operation to go on with among those that the entry takes, in order.
+    /// The index of the operation to resume, in execution order.
     pub(super) op: u64,
     pub(super) outcome: Outcome,
 }
@@ -112,15 +109,15 @@ impl Mark {
     }
 }
 
-/// What cannot be told from a request and its revision alone: which branches its txns took, and how many keys each
-/// delete deleted. With it the reply can be told again, without the key-values it had.
+/// The results that a request and its revision do not determine: the branches taken and the number of keys per delete.
+/// Enough to rebuild the response without its key-values.
 ///
-/// Encoded: number of branches, then a byte for each; number of deletes, then a varint for each.
+/// Encoded as the number of branches and a byte for each, then the number of deletes and a varint for each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// Whether the compares of each txn held, in the order in which txns are entered.
     pub(super) path: Vec<bool>,
-    /// Keys deleted by each delete, in the order in which they are executed. The last one may be still counting.
+    /// Keys removed by each delete, in execution order. The last count may be incomplete.
     pub(super) deleted: Vec<u64>,
 }
 

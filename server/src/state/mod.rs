@@ -1,52 +1,57 @@
-//! The replicated state machine: committed entries go in one after the other, and on every member the same state, the
-//! same replies and the same events come out. This is the only room that puts the tables together: the key space, the
-//! leases, the members, alarms and versions, users and their rights, and the answers that are remembered for retries.
+//! The replicated state machine. The same committed entries produce the same state, responses and events on every
+//! member.
 //!
-//! *Invariants*
-//! - Inputs are the entry and the state, nothing else: no clock, no randomness, no order of a hash map (`determinism`
-//!   test: the same entries in other groups give the same bytes).
-//! - An entry is applied whole or not at all, whatever a crash leaves. All that it writes is in one engine batch with the
-//!   applied index, the term, raft's ConfState and the revision, which are one value. An entry too wide for one batch is
-//!   written in pieces with a mark, goes on from the mark when it is applied again, and ends in the same state (`pieces`
-//!   test crashes between any two of them).
-//! - An entry at or below the applied index changes nothing; a hole stops the member (`a_hole_stops`).
-//! - What fails has changed nothing: everything that can fail is checked before the first write (assert in `apply`).
-//! - While an alarm stands, what it forbids is refused at the same entry by every member, and by nothing but the alarm: no
-//!   size is looked at (script `alarms`). A refusal is not remembered for a retry, which may come when there is room.
-//! - What only a leader can know (an expiry, an automatic compaction, a version) counts only in the term in which it was
-//!   proposed (scripts `leases`, `compaction`, `versions`).
-//! - While authentication is on, nothing that a client proposed is done without the right to it as of the entry itself
-//!   (script `auth`; `authorize`).
-//! - A txn makes one revision, or none when it changed nothing (scripts, `model` test).
-//! - What was published is whole: readers see the state after an entry, never within one; and it is published before
-//!   anyone is answered (`State::commit`).
-//! - Who belongs to the cluster and raft's configuration change in one batch, and what a change makes of the configuration
-//!   is computed here; raft is told afterwards and must come to the same (script `members`; assert in `node`).
-//! - A state is exchanged for an archive's as a whole, or the store says that it holds a part of one (`install`).
-//! - Nothing held in memory grows with the state: a batch is bounded, and so are the events of one revision. Replies
-//!   carry key-values only on the member that the client waits on, and only up to that member's limit (`reply`).
+//! Only this module combines the tables: keys, leases, members, alarms, versions, users and permissions, and the
+//! idempotency window.
 //!
-//! *Life of an entry*
-//! 1. `apply` skips what was applied, refuses a hole, a level above ours and a command that we do not know: it stops
-//!    rather than guess, since a member that guesses differs from the others for ever.
-//! 2. A request that carries a client's idempotency key is looked up in the window (`requests`). If it was applied
-//!    before, its outcome is told again.
-//! 3. `command` checks and changes; `txn` evaluates all compares first, then checks all operations of the branches
-//!    taken, then executes them. `work` counts sub-revisions, gathers events, and cuts pieces.
-//! 4. The outcome is remembered, the applied index moves, and after the last entry of the call the batch is written and
-//!    the view is published.
+//! # Invariants
 //!
-//! *A wide entry.* `work` writes a piece whenever the batch passes 16 MiB, with the applied index of the entry *before*
-//! and a mark: where in the list of operations it stands, what the compares said, how many keys each delete deleted. A
-//! crash then leaves a store with half an entry in it. Nothing is answered from such a store: [`State::unfinished`]
-//! tells of it, and the entry, which was committed, is the first to be applied. Compares are not evaluated again, since
-//! the state that they saw is gone; a delete that stood half done deletes what is left.
+//! - The only inputs are the entry and the state: no clock, randomness or hash map order (the `determinism` test
+//!   batches the same entries differently and gets the same bytes).
+//! - An entry is atomic across crashes. Its writes share one engine batch with a single value that holds the applied
+//!   index, term, ConfState and revision. A larger entry spans several batches with a resume point, and reaches the
+//!   same state when resumed (the `pieces` test crashes between any two).
+//! - An entry at or below the applied index changes nothing, and a gap stops the member (`a_hole_stops`).
+//! - A failed command changes nothing: all checks precede the first write (assertion in `apply`).
+//! - Every member rejects the same entries during an alarm, based only on the alarm and never on the store's size
+//!   (script `alarms`). Such rejections are not recorded, so a later retry can succeed.
+//! - Leader decisions (expiry, automatic compaction, versions) apply only in the term in which they were proposed
+//!   (scripts `leases`, `compaction`, `versions`).
+//! - With authentication enabled, every client command is authorized as of its own entry (script `auth`; `authorize`).
+//! - A transaction creates one revision, or none if it changes nothing (scripts, `model` test).
+//! - Readers never see a partial entry, and the view is published before any response (`State::commit`).
+//! - The member table and Raft's configuration change in one batch. This module computes the new configuration, and
+//!   Raft must then reach the same result (script `members`; assertion in `node`).
+//! - A snapshot replaces the state atomically (`install`).
+//! - Memory does not grow with the state: batches and the events of one revision are bounded. Responses carry
+//!   key-values only on the member that serves the client, up to its limit (`reply`).
 //!
-//! *Not here*: proposing and waiting (`node`), what rights there are (`auth`), how versions lie on disk (`mvcc`), when a
-//! lease runs out (`lease::Expiry`), dropping compacted history (`engine`, at `node`'s bidding), quota (never decided
-//! by a size below the log).
+//! # The path of an entry
 //!
-//! References: etcd's `server/etcdserver/txn` and `api/v3rpc/key.go` for behaviour; `docs/disk-format.md` for values.
+//! 1. `apply` skips applied entries. It stops on a gap, an unsupported feature level or an unknown command, because
+//!    guessing could make the member diverge permanently.
+//! 2. A request with an idempotency key is looked up in the window (`requests`). If it was already applied, its outcome
+//!    is returned again.
+//! 3. `command` validates and applies it. `txn` evaluates all comparisons, checks all operations of the branches taken,
+//!    then executes them. `work` assigns sub-revisions, collects events and splits batches.
+//! 4. The outcome is recorded and the applied index advances. After the call's last entry, the batch is written and the
+//!    view published.
+//!
+//! # Large entries
+//!
+//! `work` writes the batch whenever it exceeds 16 MiB, with the *previous* entry's applied index and a resume point:
+//! the current operation, the comparison results and the delete counts. A crash can therefore leave a partial entry.
+//! [`State::unfinished`] reports it, and no request is served until that committed entry has been applied again.
+//! Comparisons are not reevaluated, because the state that they saw is gone. A partial delete removes the remaining
+//! keys.
+//!
+//! # Out of scope
+//!
+//! Proposing and waiting (`node`), permissions (`auth`), the layout of key versions (`mvcc`), lease timing
+//! (`lease::Expiry`), dropping compacted history (`engine`, driven by `node`), and the storage quota, which apply never
+//! derives from a local size.
+//!
+//! References: etcd's `server/etcdserver/txn` and `api/v3rpc/key.go` for behavior; `docs/disk-format.md` for values.
 
 mod admission;
 mod agree;
@@ -114,27 +119,27 @@ pub const LEVEL: u32 = 2;
 pub struct Committed {
     pub index: LogIndex,
     pub term: Term,
-    /// None: the empty entry of a new leader; or of raft's own kind, the leader's way out of a joint configuration.
+    /// `None` for a new leader's empty entry, or for the conf change that leaves a joint configuration.
     pub entry: Option<entry::Entry>,
-    /// It is of raft's kind for changes of the membership.
+    /// Whether this is a Raft conf change entry.
     pub membership: bool,
 }
 
-/// What applying one entry did: pure data.
+/// The result of applying one entry.
 #[derive(Clone, Debug)]
 pub struct Applied {
     pub index: LogIndex,
     pub request: Option<entry::RequestId>,
     pub reply: Result<Reply, Error>,
-    /// Of the key space after the entry; of a request that was applied before, after that.
+    /// The revision after the entry, or after the original request if this is a retry.
     pub revision: Revision,
     pub effects: Effects,
-    /// Of what it wrote, of what that replaced, and of where the key space stands: the same on all members. None: a part of it
-    /// was done before a crash.
+    /// A checksum of the written data, the replaced data and the position, equal on all members. `None` if the entry
+    /// was resumed after a crash.
     pub digest: Option<u32>,
 }
 
-/// What a member must do beside answering.
+/// The side effects of an entry, apart from its response.
 #[derive(Clone, Debug, Default)]
 pub struct Effects {
     pub events: Events,
@@ -142,11 +147,11 @@ pub struct Effects {
     pub written: Written,
     pub leases: Vec<LeaseEffect>,
     pub compacted: Option<Revision>,
-    /// The table of members is another one now.
+    /// The member table changed.
     pub members_changed: bool,
-    /// A token that every member knows from now on.
+    /// A newly issued token, valid on every member.
     pub issued: Option<Issued>,
-    /// Of each entry of raft's kind for changes of the membership, and of no other: what raft is to do.
+    /// The change for Raft to apply. Set exactly for conf change entries.
     pub reconfigured: Option<Reconfigured>,
 }
 
@@ -159,28 +164,28 @@ pub struct Written {
     pub put_bytes: u64,
 }
 
-/// What becomes of raft's configuration.
+/// The effect of an entry on Raft's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reconfigured {
-    /// None: the change was refused, and everything stays as it is.
+    /// `None` if the change was rejected.
     pub change: Option<Change>,
-    /// The configuration from now on, as it is stored beside the applied index.
+    /// The resulting configuration, as stored with the applied index.
     pub conf_state: Bytes,
 }
 
-/// What the entry changed, all of it in the revision that it made.
+/// The entry's key changes, all in one revision.
 #[derive(Clone, Debug, Default)]
 pub enum Events {
     #[default]
     None,
     Changes(Arc<[mvcc::Change]>),
-    /// Too many to hold: who watches reads them from the change log.
+    /// Too many to keep in memory. Watchers read them from the change log.
     TooMany,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEffect {
-    /// By an entry of that term.
+    /// Granted by an entry of `term`.
     Granted {
         id: LeaseId,
         grant: Grant,
@@ -189,7 +194,8 @@ pub enum LeaseEffect {
     Revoked {
         id: LeaseId,
     },
-    /// What is left of it was noted, or that all of it is: the number that the leader of the term gave that.
+    /// The remaining time was checkpointed or reset to the full TTL. The leader of `term` assigned `number` to the
+    /// checkpoint.
     Noted {
         id: LeaseId,
         noted: bool,
@@ -207,18 +213,18 @@ pub enum Reply {
     Compact(pb::CompactionResponse),
     LeaseGrant(pb::LeaseGrantResponse),
     LeaseRevoke(pb::LeaseRevokeResponse),
-    /// Of those that ran out by a leader's clock these ended, ascending.
+    /// The expired leases that were revoked, in ascending order.
     Expired(Vec<LeaseId>),
     Alarm(pb::AlarmResponse),
-    /// All members, after a change of them.
+    /// All members, after a membership change.
     Members(Vec<Member>),
-    /// A token was given out. The entry's index is its second half.
+    /// A token was issued. The entry's index is its second half.
     Authenticated(LogIndex),
-    /// There is nothing to tell: an empty entry, a member's publication, a version, an expiry that came too late.
+    /// No response data, as for an empty entry, a member's publication, a version or a stale expiry.
     Done,
 }
 
-/// Why this member may not go on. It is left as it was before the entry; the text says what to do.
+/// Why this member must stop. The entry has changed nothing, and the message gives the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stop {
     #[error(

@@ -1,4 +1,4 @@
-//! etcd's RangeRequest as a query, and small replies put together.
+//! Converts etcd's RangeRequest to a query, and builds small responses.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -16,9 +16,9 @@ use crate::{
     types::Revision,
 };
 
-/// etcd's RangeRequest as a query. Refuses what [`super::check_range`] refuses of its options.
+/// Converts a RangeRequest to a query. Rejects the same options as [`super::check_range`].
 ///
-/// A negative limit is none and a negative revision is the current one, as etcd has it.
+/// As in etcd, a negative limit means unlimited and a negative revision means the current one.
 pub fn query(r: &pb::RangeRequest) -> Result<Query, Error> {
     let order = SortOrder::try_from(r.sort_order).map_err(|_| Error::InvalidSortOption)?;
     let target = match Target::try_from(r.sort_target).map_err(|_| Error::InvalidSortOption)? {
@@ -44,7 +44,7 @@ pub fn query(r: &pb::RangeRequest) -> Result<Query, Error> {
     })
 }
 
-/// The end of all keys that begin with a prefix, as a request has it.
+/// Returns the `range_end` that covers all keys with this prefix.
 #[must_use]
 pub fn behind(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte < 0xff).map_or(0, |last| last + 1);
@@ -54,7 +54,7 @@ pub fn behind(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// The header of a reply made in the state: it knows the revision, the api adds who answers.
+/// Returns a response header with only the revision. The API fills in the rest.
 #[must_use]
 pub fn header(revision: Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.0, ..Default::default() })

@@ -1,7 +1,7 @@
-//! A state becomes the first one of a new cluster: the same keys, leases and remembered requests, other members, a later
-//! revision, and no history that somebody could believe to go on from.
+//! Converts a state into the initial state of a new cluster. Keys, leases and the idempotency window are kept. The
+//! members change, the revision is bumped, and history is dropped so that old clients cannot resume from it.
 //!
-//! [`fate`] decides for every record there can be; a new kind of record does not compile without a decision.
+//! [`fate`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
 
 use std::sync::Arc;
 
@@ -18,64 +18,64 @@ use crate::{
     version::{self, Agreed},
 };
 
-/// Bytes of one engine batch: what an archive is put in by.
+/// Bytes per engine batch, as in a snapshot install.
 const PIECE_BYTES: usize = 2 << 20;
-/// Records that are looked at before they are written.
+/// Records scanned per batch.
 const PIECE_RECORDS: usize = 10_000;
 
-/// What becomes of a record when its state is a new cluster's.
+/// How a record is treated when a new cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Kept,
-    /// It tells of the past, which the new cluster has only if it is asked to.
+    /// History, which is kept only on request.
     History,
-    /// It speaks of the old cluster's members, and nobody of them is left.
+    /// Dropped because it concerns the old members.
     Dropped,
-    /// It is written anew for the new cluster.
+    /// Rewritten for the new cluster.
     Replaced,
 }
 
-/// What becomes of the record under a key.
+/// Returns how the record with this key is treated.
 #[must_use]
 pub fn fate(key: &Key<'_>) -> Fate {
     match key {
-        // Who repeats a request is told what came of it, if the state has it.
+        // Retried requests still get their recorded outcome.
         Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } | Key::Request(_) | Key::RequestAge(_) => Fate::Kept,
-        // Whoever takes over the keys takes over who may read them.
+        // Permissions stay with the keys that they protect.
         Key::AuthStatus | Key::User(_) | Key::Role(_) => Fate::Kept,
-        // Kept, and begins anew: nobody could renew it meanwhile.
+        // The TTL restarts, because clients could not renew in the meantime.
         Key::Lease(_) => Fate::Kept,
         Key::Quota(_) => Fate::Kept,
         Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => Fate::History,
-        // The ids that were removed go as well: the new cluster's ids are derived from something new.
+        // Removed IDs are dropped too, because the new IDs derive from new inputs.
         Key::Member(_) => Fate::Replaced,
-        // What is still true of a new member it finds out itself.
+        // New members determine these again.
         Key::Alarm { .. } | Key::MemberVersion(_) => Fate::Dropped,
         Key::Meta(meta) => match meta {
             MetaKey::Applied | MetaKey::Founders => Fate::Replaced,
-            // The level stays, since the records may be of it; etcd's cluster version is agreed upon again.
+            // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
             MetaKey::ClusterVersion => Fate::Replaced,
-            // A mark of work under way: there is none in a state that is whole.
+            // A complete state has no resume point.
             MetaKey::Resume => Fate::Dropped,
         },
     }
 }
 
-/// Families with records that are not kept as they are, beside history.
+/// The families with dropped or replaced records.
 const REWRITTEN: [Family; 2] = [Family::Members, Family::Meta];
 
-/// How the new cluster begins.
+/// Bootstrap parameters of the new cluster.
 #[derive(Clone, Debug)]
 pub struct Founding {
-    /// All of them vote.
+    /// The initial members, all voters.
     pub members: Vec<Member>,
-    /// What is added to the revision. If it is 0, the past can be read on; otherwise all of it is compacted, for nothing
-    /// happened between the old revision and the new one that anybody could be told.
+    /// The amount added to the revision. 0 keeps history readable. Otherwise all history is compacted, because the
+    /// skipped revisions have no events.
     pub bump: u64,
 }
 
 impl Founding {
-    /// Where the key space stands with which a cluster begins; None if there are not so many revisions.
+    /// Returns the new cluster's starting position, or `None` if the revision would be too large.
     #[must_use]
     pub fn position(&self, before: Position) -> Option<Position> {
         let bump = i64::try_from(self.bump).ok()?;
@@ -86,17 +86,17 @@ impl Founding {
 }
 
 impl State {
-    /// Makes the state the first one of a new cluster, durably. Done again after a crash it ends the same, and the second
-    /// time it does nothing.
+    /// Durably converts the state into the initial state of a new cluster. Idempotent, and safe to repeat after a
+    /// crash.
     ///
     /// # Panics
-    /// If the state is not whole, or the revision does not fit ([`Founding::position`]).
+    /// Panics if the state is incomplete or the revision is too large ([`Founding::position`]).
     pub fn refound(&mut self, founding: &Founding) {
         let whole = self.mark.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
         assert!(whole, "only a whole state founds a cluster");
         let mut founders: Vec<_> = founding.members.iter().map(Member::address).collect();
         founders.sort_unstable();
-        // Ids tell clusters apart; addresses may have been found otherwise the second time.
+        // Compare only IDs, because a retry may have found different addresses.
         let ids = |founders: &[members::Founder]| founders.iter().map(|(id, _)| *id).collect::<Vec<_>>();
         let voters = ids(&founders);
         if ids(&members::founders(&self.engine.view())) == voters {
@@ -130,7 +130,7 @@ impl State {
         }));
     }
 
-    /// Nobody could renew a lease while its cluster was gone: what a leader noted as left of it counts no more.
+    /// Resets all leases to their full TTL, because clients could not renew them while the cluster was down.
     fn renew_leases(&mut self) {
         let mut from = Vec::new();
         loop {
@@ -164,7 +164,7 @@ fn renew(view: &View, batch: &mut Batch, id: LeaseId) {
     }
 }
 
-/// Takes away what is not kept as it is. These families hold some hundreds of records.
+/// Deletes a family's dropped and replaced records. These families hold a few hundred records.
 fn forget(view: &View, family: Family, batch: &mut Batch) {
     let mut cursor: Cursor<'_> = view.scan(family, &[], None);
     while cursor.valid() {
@@ -176,7 +176,7 @@ fn forget(view: &View, family: Family, batch: &mut Batch) {
     }
 }
 
-/// The highest level that a record may be of, as the value under `meta` of the cluster's version says.
+/// Decodes the feature level from the cluster version record in `meta`. No record needs a higher level.
 #[must_use]
 pub fn level_of(value: &Bytes) -> Option<u32> {
     version::agreed(value).map(|agreed| agreed.level)

@@ -1,9 +1,10 @@
-//! What was answered under a client's idempotency key, so that a retry gets the same answer and has no second effect.
+//! The idempotency window. Records each idempotency key's outcome, so that a retry gets the same response and has no
+//! second effect.
 //!
-//! The window holds the last [`WINDOW_KEYS`] keys, whatever their age in time: a clock would not be deterministic. The
-//! oldest goes when a new one comes, in the same batch. A repeat does not make a key younger.
+//! The window holds the last [`WINDOW_KEYS`] keys regardless of time, because a clock is not deterministic. A new key
+//! evicts the oldest in the same batch. A retry does not refresh a key.
 //!
-//! A key stands for one request, which is recognised by its [`Fingerprint`]. Another request with the same key is refused.
+//! A key belongs to one request, identified by its [`Fingerprint`]. A different request with the same key is rejected.
 //!
 //! The first user of a key is stored under the key itself, so that a retry is still recognised after authentication was
 //! turned on or off. Other users of the same key are stored under a hash of their name and the key.
@@ -32,13 +33,13 @@ use crate::{
     types::{LeaseId, LogIndex, Revision},
 };
 
-/// Keys remembered. At the put rate of one busy client (about 10,000 a second) this is six seconds, longer than a
-/// proposal's timeout; with [`OUTCOME_MAX_BYTES`] and the longest key it bounds the window's size on disk to 300 MB, and
-/// to 20 MB for puts.
+/// Keys in the window. At one busy client's rate of about 10,000 puts a second, this covers six seconds, more than a
+/// proposal's timeout. With [`OUTCOME_MAX_BYTES`] and the maximum key length, it bounds the window to 300 MB on disk,
+/// or 20 MB for puts.
 pub const WINDOW_KEYS: u64 = 65_536;
 
-/// An outcome that is encoded in more than this is remembered by its first branch only. Enough for a thousand nested
-/// operations, ten times what `--max-txn-ops` allows on one level.
+/// Larger outcomes record only the outermost branch. Fits a thousand nested operations, ten times what `--max-txn-ops`
+/// allows per level.
 const OUTCOME_MAX_BYTES: usize = 4_096;
 
 /// Entries that require this feature level are remembered by SHA-256. Older members must store the same bytes for all
@@ -51,7 +52,7 @@ const OUTCOME: u8 = 0;
 const ERROR: u8 = 1;
 const LONG: u8 = 2;
 
-/// Ages in use: from `oldest` up to, not including, `next`; each has its key.
+/// The sequence numbers (ages) in use, `oldest..next`. Each maps to one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Window {
     pub(super) oldest: u64,
@@ -61,7 +62,7 @@ pub(super) struct Window {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Remembered {
     pub(super) index: LogIndex,
-    /// The revision that the answer told.
+    /// The revision in the original response.
     pub(super) revision: Revision,
     pub(super) fingerprint: Fingerprint,
     pub(super) result: Result<Told, Error>,

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::mvcc::KeyRange;
 
-/// A set of keys as disjoint half-open spans: start to end, or to the end of all keys. Looking up one key costs one step
-/// however many deletes a request holds, so that a request full of nested deletes and puts cannot keep a thread busy.
+/// A set of keys stored as disjoint half-open ranges, possibly unbounded. Checking a key takes one lookup, so a request
+/// with many nested deletes and puts cannot tie up a thread.
 #[derive(Default)]
 pub(super) struct Spans(BTreeMap<Vec<u8>, End>);
 
@@ -27,7 +27,7 @@ impl Spans {
         }
     }
 
-    /// The same, but with `range_end` `"\0"` as what it means: to the end of all keys.
+    /// Like `insert_range`, but a `range_end` of `"\0"` means the end of the key space.
     pub(super) fn insert_open_range(&mut self, key: &[u8], range_end: &[u8]) {
         if range_end == b"\0" {
             self.insert(key.to_vec(), End::Open);

@@ -1,8 +1,7 @@
-//! A txn: checks on the state before it, then its operations in order.
+//! Applies a transaction: checks against the prior state, then its operations in order.
 //!
-//! Everything that can fail is found before anything is written. After the first write nothing may fail any more: half a
-//! txn could not be taken back once a piece of it is in the store, and members that failed at different places would
-//! differ.
+//! All failures are detected before the first write. A partially written transaction could not be rolled back, and
+//! members that failed at different points would diverge.
 
 use std::slice::Iter;
 
@@ -24,23 +23,24 @@ use crate::{
     types::Revision,
 };
 
-/// A txn whose every op is a Range never goes through the log; it is answered from a view. A nested txn counts as a
-/// write, whatever is in it.
+/// Returns whether all operations are ranges, so that a view can serve the transaction without the log. A nested
+/// transaction always counts as a write.
 #[must_use]
 pub fn is_read_only(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// A txn is answered without asking the leader only if all that it reads may be.
+/// Returns whether all operations are serializable ranges, so that the leader is not needed.
 #[must_use]
 pub fn is_serializable(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(|op| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable))
 }
 
-/// Answers a txn that [`is_read_only`]. What its other branch would read is neither refused nor lost to a compaction.
+/// Executes a transaction that [`is_read_only`]. The branch not taken causes no errors, even if it reads compacted
+/// revisions.
 ///
 /// # Errors
-/// Those of its ranges, and `TxnReplyTooLarge` if their key-values would take more than `max_bytes`.
+/// Returns a range's error, or `TxnReplyTooLarge` if the key-values exceed `max_bytes`.
 pub fn read_txn(
     published: &Published,
     view: &ReadView,
@@ -56,7 +56,7 @@ pub fn read_txn(
             _ => unreachable!("the caller has asked whether the txn only reads"),
         })
     };
-    // History must outlast the read of the oldest revision; then it has outlasted the others.
+    // If the oldest revision survives compaction during the read, so do the others.
     let oldest = ranges().map(|range| range.revision).filter(|revision| *revision > 0).min();
     mvcc::read_past(published, view, Revision(oldest.unwrap_or(0)), |view| {
         let mut budget = ReplyBudget::new(max_bytes);
@@ -81,7 +81,7 @@ pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest) -> Result<pb::TxnRe
     Ok(reply)
 }
 
-/// The operations of the branches that were chosen. The header of a nested reply is there and empty, as etcd's is.
+/// Executes the chosen branches. As in etcd, a nested response has an empty header.
 fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> pb::TxnResponse {
     let succeeded = *path.next().expect("each txn that is entered has its answer");
     let responses = branch(txn, succeeded)
@@ -108,7 +108,7 @@ fn range(work: &mut Work<'_>, r: &pb::RangeRequest) -> pb::RangeResponse {
     reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.at().revision), ..Default::default() })
 }
 
-/// What can fail in the branches that were chosen, in the order of the operations; on the state before the txn. Gives what will be put.
+/// Validates the chosen branches in order against the prior state. Returns their puts.
 fn check<'a>(
     read: &'a impl Read,
     at: Position,
@@ -125,7 +125,7 @@ struct Check<'a, R> {
     read: &'a R,
     at: Position,
     path: Iter<'a, bool>,
-    /// Deletes that were passed and are not in `deleted` yet.
+    /// Deletes seen but not yet added to `deleted`.
     deletes: Vec<&'a pb::DeleteRangeRequest>,
     deleted: Spans,
     puts: Vec<&'a pb::PutRequest>,
@@ -146,8 +146,8 @@ impl<'a, R: Read> Check<'a, R> {
         Ok(())
     }
 
-    /// A negative revision is the current one only while nothing was compacted above it: here, unlike in a Range of its
-    /// own, etcd holds it against the compacted revision first.
+    /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
+    /// as the current one.
     fn range(&self, r: &pb::RangeRequest) -> Result<(), Error> {
         query(r)?;
         if r.revision == 0 {
@@ -165,8 +165,7 @@ impl<'a, R: Read> Check<'a, R> {
         command::check_put(self.read, r)?;
         self.puts.push(r);
         if r.ignore_value || r.ignore_lease {
-            // The key exists, but a delete before this put in the same txn may have taken it away by then. etcd lets
-            // that pass and dies of it on every member.
+            // An earlier delete in this txn may remove the key. etcd misses this and crashes on every member.
             for delete in self.deletes.drain(..) {
                 self.deleted.insert_open_range(&delete.key, &delete.range_end);
             }

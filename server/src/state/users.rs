@@ -1,4 +1,4 @@
-//! Users, roles and permissions change, and somebody who showed a password gets a token.
+//! Applies changes to users, roles and permissions, and issues tokens.
 
 use conclave_proto::conclave::raft::v1::{Authenticate, command::Kind};
 
@@ -8,7 +8,7 @@ use crate::{
     error::Error,
 };
 
-/// Carries out a command on the table of users and roles.
+/// Applies a command to the auth table.
 pub(super) fn change(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op() {
         let batch = work.batch();
@@ -31,10 +31,10 @@ pub(super) fn change(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     Ok(Reply::Done)
 }
 
-/// Changes nothing in the state: every member hears of the token, and none writes it down.
+/// Issues a token. Every member learns it, but none stores it in the state.
 pub(super) fn authenticate(work: &mut Work<'_>, r: &Authenticate) -> Result<Reply, Error> {
     auth::may_authenticate(work.read(), &r.user, r.auth_revision)?;
-    // Another length is no hash, and nothing could be recognised by it.
+    // A hash of any other length could never match a token.
     let hash = TokenHash::try_from(&r.token_hash[..]).map_err(|_| Error::AuthFailed)?;
     let (revision, index) = (auth::status(work.read()).revision, work.index());
     work.issued = Some(Issued { hash, user: r.user.clone(), revision, index });

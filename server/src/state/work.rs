@@ -1,5 +1,4 @@
-//! One entry being applied: the batch that it fills, the revision that it makes, and where it goes on when it is too
-//! wide for one batch.
+//! The context of an entry being applied: its batch, its revision, and its resume point if it spans several batches.
 
 use std::sync::Arc;
 
@@ -25,16 +24,16 @@ use crate::{
 /// Once one call to apply holds this much in events, watchers read those of its later entries from the change log.
 const MAX_CALL_EVENT_BYTES: usize = 32 << 20;
 
-/// How much may be held at once. Only tests choose other values than the default.
+/// Memory limits. Only tests override the defaults.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// A batch that passes this is written. 16 MiB are ten requests of the largest size, and a tenth of a second of disk.
+    /// Size at which a batch is written. 16 MiB is ten maximum-size requests, or 0.1 s of disk time.
     pub(super) batch_bytes: usize,
-    /// Changes of one revision that pass this are not held for watchers, who then read them from the change log.
+    /// Maximum event bytes held per revision. Beyond it, watchers read the change log.
     pub(super) events_bytes: usize,
-    /// Idempotency keys remembered; all members must agree on it.
+    /// Size of the idempotency window. Must be equal on all members.
     pub(super) window_keys: u64,
-    /// Writes of one call of `apply` until the process dies, for tests of what a crash leaves.
+    /// Writes per `apply` call before a simulated crash.
     #[cfg(test)]
     pub(super) dies_after: Option<u32>,
 }
@@ -55,13 +54,13 @@ impl Default for Limits {
 pub(super) struct Writer {
     engine: Engine,
     pub(super) batch: Batch,
-    /// What `batch` lies on.
+    /// The view underlying `batch`.
     view: View,
     limits: Limits,
     watched: bool,
-    /// Of the batches before this one.
+    /// The digest of earlier batches.
     digest: u32,
-    /// Those that have a quota, as of the last entry.
+    /// The prefixes that have a quota, as of the last entry.
     pub(super) prefixes: Arc<Prefixes>,
     /// For the response to the current entry. None: no client of this member waits for it.
     pub(super) reply: Option<ReplyBudget>,
@@ -72,7 +71,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// `view` is the newest one. `watched`: somebody may want to be told of changes.
+    /// `view` must be the latest view. `watched` means that watchers may need events.
     pub(super) fn new(engine: Engine, view: View, limits: Limits, watched: bool, prefixes: Arc<Prefixes>) -> Self {
         Self {
             batch: Batch::new(view.clone()),
@@ -88,7 +87,7 @@ impl Writer {
         }
     }
 
-    /// Of all that was filled in so far.
+    /// Returns the digest of all writes so far.
     pub(super) fn digest(&self) -> u32 {
         self.digest.wrapping_add(self.batch.digest())
     }
@@ -97,7 +96,7 @@ impl Writer {
         self.batch.bytes() >= self.limits.batch_bytes
     }
 
-    /// Writes what was filled in, with where the state then stands, and begins a new batch above it.
+    /// Writes the batch with the state's position, and starts a new batch.
     pub(super) fn write(&mut self, settled: &Settled) {
         #[cfg(test)]
         self.die_when_told();
@@ -126,14 +125,14 @@ impl Writer {
     }
 }
 
-/// One entry on its way.
+/// An entry being applied.
 ///
-/// An entry is a list of operations: a txn's in the order in which they are executed, and any other command is a list
-/// of one. Operations before `from` were done by pieces that a crash left, or all of them were done when the request was
-/// first applied (then it is only told again); they write nothing and their replies carry no key-values.
+/// An entry is a list of operations: a transaction's in execution order, or a single one for other commands. Operations
+/// before `from` are already done, either before a crash or, for a retry, by the original request. They write nothing,
+/// and their responses carry no key-values.
 pub(super) struct Work<'w> {
     writer: &'w mut Writer,
-    /// As of the entry before: this is what stands beside a piece.
+    /// The position after the previous entry, which partial batches store.
     settled: &'w Settled,
     index: LogIndex,
     /// The revision that the first change makes.
@@ -149,7 +148,7 @@ pub(super) struct Work<'w> {
     events: Gathered,
     pub(super) leases: Vec<LeaseEffect>,
     pub(super) compacted: Option<Revision>,
-    /// The entry is of raft's kind for changes of the membership.
+    /// Whether this is a Raft conf change entry.
     of_raft: bool,
     pub(super) members_changed: bool,
     pub(super) issued: Option<Issued>,
@@ -184,10 +183,10 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// An entry of which a crash left the first pieces.
+    /// Resumes an entry that a crash left partially written.
     pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, mark: Mark) -> Self {
         assert_eq!(mark.revision, settled.position.revision.next(), "an entry in pieces makes the next revision");
-        // Those of the pieces before the crash are not held.
+        // Events from before the crash are no longer in memory.
         let events = Gathered::for_whom(writer.watched && mark.sub.0 == 0);
         Self {
             sub: mark.sub,
@@ -199,7 +198,7 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// A request that was applied before, at `revision`: nothing is done, all is told.
+    /// Rebuilds the response of a request already applied at `revision`, without executing it.
     pub(super) fn retell(
         writer: &'w mut Writer,
         settled: &'w Settled,
@@ -218,12 +217,11 @@ impl<'w> Work<'w> {
         self.of_raft
     }
 
-    /// Raft's membership as of the entry before.
+    /// Returns Raft's membership as of the previous entry.
     pub(super) fn conf_state(&self) -> &[u8] {
         &self.settled.conf_state
     }
 
-    /// Where the entry stands in the log.
     pub(super) fn index(&self) -> LogIndex {
         self.index
     }
@@ -245,18 +243,18 @@ impl<'w> Work<'w> {
         &mut self.writer.batch
     }
 
-    /// Where the key space stands for the next operation: it sees the changes of those before it.
+    /// Returns the position that the next operation sees, including earlier operations' changes.
     pub(super) fn at(&self) -> Position {
         let revision = if self.sub.0 > 0 { self.revision } else { self.settled.position.revision };
         Position { revision, ..self.settled.position }
     }
 
-    /// Nothing of this entry was done before.
+    /// Returns whether no part of this entry was applied before.
     pub(super) fn is_first(&self) -> bool {
         self.from == 0 && !self.in_pieces
     }
 
-    /// Whether the next operation has to be done. Goes with [`Work::end_op`].
+    /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
     pub(super) fn begin_op(&mut self) -> bool {
         let due = self.op >= self.from;
         if due && self.op > 0 {
@@ -281,7 +279,7 @@ impl<'w> Work<'w> {
         reply.expect("options and revision were checked before the first write")
     }
 
-    /// Puts, and moves the key from its old lease to the new one. Returns what it replaced.
+    /// Puts a key and moves it from its old lease to the new one. Returns the previous key-value.
     pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         self.written.puts += 1;
         self.written.put_bytes += (key.len() + value.len()) as u64;
@@ -328,7 +326,7 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// Keys deleted by the next delete operation, which was done before.
+    /// Returns the recorded count of the next delete, which was already executed.
     pub(super) fn was_deleted(&mut self) -> u64 {
         let deleted = self.outcome.deleted.get(self.deletes).copied().expect("each delete that was done was counted");
         self.deletes += 1;
@@ -343,7 +341,7 @@ impl<'w> Work<'w> {
         assert_eq!(self.deletes, self.outcome.deleted.len(), "only the last delete can be half done");
     }
 
-    /// Deletes keys of the range as far as one step goes, and takes them off their leases.
+    /// Deletes one step's worth of keys from the range and detaches them from their leases.
     fn delete_step(&mut self, range: &KeyRange) -> Deleted {
         let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
         let step = changes.delete_parts(range, self.emptied.gaps(range));
@@ -354,7 +352,7 @@ impl<'w> Work<'w> {
         step
     }
 
-    /// Deletes keys that hang on leases, all of which exist.
+    /// Deletes leased keys, which must all exist.
     pub(super) fn delete_leased(&mut self, held: &[(LeaseId, Bytes)]) {
         let keys: Vec<_> = held.iter().map(|(_, key)| key).collect();
         let mut rest = held;
@@ -373,7 +371,7 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// Takes what was deleted off leases and quotas.
+    /// Removes deleted keys from their leases and quotas.
     fn detach(&mut self, deleted: &[KeyValue]) {
         for kv in deleted {
             self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(size(kv)), None);
@@ -383,10 +381,10 @@ impl<'w> Work<'w> {
         }
     }
 
-    /// Writes what there is when it is too much to hold, with a mark that says where to go on.
+    /// Writes the batch with a resume point if it is full.
     ///
-    /// A crash after this leaves the entry half done in the store. Nothing is answered from there: readers keep the view
-    /// of the entry before, and a restart applies this entry again, from the mark on, before it publishes a view.
+    /// A crash can then leave a partial entry, but no request sees it: readers keep the previous view, and a restart
+    /// finishes the entry before serving.
     pub(super) fn cut_if_full(&mut self) {
         if !self.writer.is_full() {
             return;
@@ -403,7 +401,7 @@ impl<'w> Work<'w> {
         self.in_pieces = true;
     }
 
-    /// The entry is done: what it did, and where the key space stands now.
+    /// Completes the entry and returns its effects and the new position.
     pub(super) fn finish(self) -> Done {
         if self.in_pieces {
             self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
@@ -441,7 +439,7 @@ pub(super) struct Done {
     pub(super) outcome: Outcome,
 }
 
-/// The changes of one revision, as long as they fit and somebody may want them.
+/// The changes of one revision, kept only while they fit and may be watched.
 enum Gathered {
     Held { changes: Vec<Change>, bytes: usize },
     TooMany,
@@ -479,7 +477,7 @@ fn size(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
 }
 
-/// What a change holds in memory, near enough.
+/// Returns a change's approximate size in memory.
 fn held(change: &Change) -> usize {
     let of = |kv: &KeyValue| size_of::<KeyValue>() + size(kv);
     of(&change.kv) + change.prev.as_ref().map_or(0, of)

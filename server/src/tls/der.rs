@@ -6,11 +6,11 @@ pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BITS: u8 = 0x03;
 pub(crate) const BYTES: u8 = 0x04;
 pub(crate) const SEQUENCE: u8 = 0x30;
-/// Of the fields that have a number instead of a type.
+/// Context-specific tags.
 pub(crate) const FIELD_0: u8 = 0xa0;
 pub(crate) const FIELD_1: u8 = 0xa1;
 
-/// The first block of a PEM file whose label ends in `label`, and its whole label.
+/// Returns the full label and content of the first PEM block whose label ends in `label`.
 pub(crate) fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
     let mut rest = file;
     loop {
@@ -31,7 +31,7 @@ pub(crate) fn take<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, after) = after.split_first()?;
     let (length, after) = match first {
         0..=0x7f => (usize::from(first), after),
-        // Lengths of one to three bytes: keys are no longer.
+        // Three length bytes suffice for any key.
         0x81..=0x83 => {
             let (bytes, after) = after.split_at_checked(usize::from(first & 0x0f))?;
             (bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), after)
@@ -80,16 +80,16 @@ pub(super) fn integer_pair(der: &[u8]) -> Option<[&[u8]; 2]> {
     is_canonical.then(|| pair.map(|number| number.strip_prefix(&[0]).unwrap_or(number)))
 }
 
-/// The key itself in a SubjectPublicKeyInfo.
+/// Extracts the key from a SubjectPublicKeyInfo.
 pub(crate) fn subject_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut rest = der;
     let mut info = take(&mut rest, SEQUENCE)?;
     take(&mut info, SEQUENCE)?;
-    // How many bits of the last byte are not used: none.
+    // The first byte counts unused bits and must be 0.
     take(&mut info, BITS)?.strip_prefix(&[0]).map(<[u8]>::to_vec)
 }
 
-/// The key that a certificate is for. Nothing else of it is looked at, as in etcd.
+/// Extracts a certificate's public key. As in etcd, nothing else is checked.
 pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     let mut rest = der;
     let mut certificate = take(&mut rest, SEQUENCE)?;
@@ -102,7 +102,7 @@ pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     subject_key(body)
 }
 
-/// Private and public half of an EC key, from RFC 5915 or from PKCS #8 around it.
+/// Extracts the private and public parts of an RFC 5915 EC key, optionally wrapped in PKCS #8.
 pub(crate) fn ec_pair(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let mut rest = der;
     let mut key = take(&mut rest, SEQUENCE)?;

@@ -1,4 +1,4 @@
-//! Connections that this process opens.
+//! Outbound TLS connections.
 
 use std::{
     io,
@@ -25,18 +25,18 @@ use crate::config::TlsFlags;
 /// Which servers are trusted.
 #[derive(Clone, Debug)]
 pub enum Trusting {
-    /// Those for which an authority of the file vouches.
+    /// Servers certified by a CA in this file.
     File(File),
-    /// Those for which an authority vouches that the system trusts.
+    /// Servers certified by a system CA.
     System,
-    /// Whoever answers: anybody in between can read and change everything.
+    /// Any server. A man in the middle can read and modify all traffic.
     Anybody,
 }
 
-/// How to connect with TLS, and what to show to the other end.
+/// Builds a client configuration that presents the certificate `shown`, if any.
 ///
 /// # Errors
-/// Names the flag and the file that cannot be used, and why.
+/// Fails if a file is unusable, naming the flag, the file and the cause.
 pub fn client_config(flags: &TlsFlags, trusting: &Trusting, shown: Option<&Pair>) -> Result<ClientConfig, String> {
     let provider = suites::provider(flags)?;
     let trust = |file| Trust::load(file, Arc::clone(&provider)).map(Servers::Trusted);
@@ -73,13 +73,13 @@ pub fn is_certificate_alert(error: &io::Error) -> bool {
     )
 }
 
-/// Connects to other members. Without flags it trusts whom the system trusts, and shows nothing.
+/// Connects to other members. By default, it trusts the system CAs and presents no certificate.
 #[derive(Default)]
 pub struct Dialer {
     flags: TlsFlags,
-    /// Where connections are to come from, if not from wherever the system thinks best.
+    /// The source address, or `None` to let the system choose.
     local: Option<IpAddr>,
-    /// Made when it is needed: without flags it is made of all that the system trusts.
+    /// Built lazily, because the default loads all system CAs.
     made: OnceLock<Result<Ready, String>>,
 }
 
@@ -90,7 +90,7 @@ struct Ready {
 
 impl Dialer {
     /// # Errors
-    /// Names the flag and the file that cannot be used, and why.
+    /// Fails if a file is unusable, naming the flag, the file and the cause.
     pub fn new(flags: &TlsFlags, local: Option<IpAddr>) -> Result<Self, String> {
         let dialer = Self { flags: flags.clone(), local, made: OnceLock::new() };
         if !flags.is_empty() || !flags.trusted_ca_file.as_os_str().is_empty() {
@@ -99,7 +99,7 @@ impl Dialer {
         Ok(dialer)
     }
 
-    /// For whoever opens the connection.
+    /// Returns the source address for new connections.
     #[must_use]
     pub fn local(&self) -> Option<IpAddr> {
         self.local
@@ -109,7 +109,7 @@ impl Dialer {
         self.made.get_or_init(|| Ready::new(&self.flags)).as_ref()
     }
 
-    /// Nothing before it was needed for the first time.
+    /// Returns the certificates in use. Empty until the configuration is built.
     pub(super) fn loaded(&self) -> Vec<Loaded> {
         match self.made.get() {
             Some(Ok(ready)) => loaded::at("members", &ready.config.now()),
@@ -117,16 +117,16 @@ impl Dialer {
         }
     }
 
-    /// Does the handshake with the server that has this name, which its certificate must have, too.
+    /// Performs the handshake. The server's certificate must be valid for `host`.
     ///
     /// # Errors
-    /// If there is no such server here.
+    /// Fails if the handshake or certificate verification fails.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
         let made = self.made().map_err(|why| io::Error::other(why.clone()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let config = Arc::clone(&made.config.now().value.config);
         let stream = TlsConnector::from(config).connect(name, stream).await?;
-        // Who was made to trust anybody has no rules either.
+        // Auto-TLS trusts any server, so the name and revocation rules do not apply.
         if !self.flags.auto {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             made.judge.judge(chain).map_err(io::Error::other)?;

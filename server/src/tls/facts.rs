@@ -1,4 +1,4 @@
-//! What a certificate says.
+//! Parses the relevant fields of a certificate.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -10,38 +10,38 @@ use x509_parser::{
     public_key::PublicKey,
 };
 
-/// Who a client is, as an authority of the operator's vouches for it.
+/// A client's identity, certified by a trusted CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// The last common name of the subject; empty if there is none.
     pub common_name: String,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
-    /// The common name is the client's user if it sends no token: `--client-cert-auth` says so.
+    /// Set by `--client-cert-auth`: the common name is the user if the client sends no token.
     pub is_user: bool,
 }
 
-/// Among the extensions of a request that came over TLS: whose it is, if clients have to show that.
+/// A request extension for TLS connections. Holds the client's identity if client certificates are required.
 #[derive(Clone, Debug)]
 pub struct Shown(pub Option<Arc<Caller>>);
 
 impl Shown {
-    /// The client's user, if its certificate counts for that.
+    /// Returns the user name, if the certificate authenticates a user.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.0.as_ref().filter(|caller| caller.is_user).map(|caller| caller.common_name.as_str())
     }
 }
 
-/// A certificate that was read.
+/// A parsed certificate.
 #[derive(Clone, Debug)]
 pub(super) struct Facts {
     pub(super) caller: Caller,
     /// Without leading zeros.
     pub(super) serial: Vec<u8>,
-    /// Seconds since 1970.
+    /// The validity period, in Unix seconds.
     valid: (i64, i64),
-    /// The same for people.
+    /// The validity period, for messages.
     valid_text: (String, String),
     pub(super) is_authority: bool,
     pub(super) has_weak_key: bool,
@@ -55,7 +55,7 @@ impl Facts {
         let (_, read) =
             X509Certificate::from_der(certificate).map_err(|error| format!("not a certificate: {error}"))?;
         let mut caller = Caller::default();
-        // Of several names the last one counts, as in Go.
+        // As in Go, the last common name wins.
         if let Some(name) = read.subject().iter_common_name().last() {
             caller.common_name = name.as_str().unwrap_or_default().to_owned();
         }
@@ -81,7 +81,7 @@ impl Facts {
             serial: trimmed(read.raw_serial()),
             valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
             valid_text: (validity.not_before.to_string(), validity.not_after.to_string()),
-            // Version 1 has no extension that would say so, and old authorities are of version 1.
+            // Old CAs use version 1, which has no extension to mark them.
             is_authority: (read.is_ca() || read.version().0 == 0)
                 && read.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
             has_weak_key: matches!(read.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
@@ -95,12 +95,12 @@ impl Facts {
         tracing::warn!(target: "conclave", subject = self.subject, "certificate has an RSA key below 2048 bits; replace it");
     }
 
-    /// Seconds since 1970.
+    /// Returns the expiry time in Unix seconds.
     pub(super) fn not_after(&self) -> i64 {
         self.valid.1
     }
 
-    /// What is wrong with the time, if anything is.
+    /// Checks that the certificate is valid at `now`.
     pub(super) fn check_time(&self, now: UnixTime) -> Result<(), String> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if now > self.valid.1 {
@@ -120,7 +120,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(|sixteen| IpAddr::from(sixteen).to_canonical())
 }
 
-/// Numbers are equal whatever zeros they begin with.
+/// Strips leading zeros, so that equal serial numbers compare equal.
 pub(super) fn trimmed(serial: &[u8]) -> Vec<u8> {
     serial.iter().copied().skip_while(|byte| *byte == 0).collect()
 }

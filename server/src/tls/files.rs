@@ -1,4 +1,4 @@
-//! Files that flags name: certificates, keys, authorities. What is wrong with one is said with its flag.
+//! Loads certificate, key and CA files. Errors name the file's flag.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use rustls::{
 
 use super::{der, ecdsa, facts::Facts, leaf::Leaf, loaded::Certificate};
 
-/// The largest file that is read: a list of revoked certificates may have a hundred thousand entries of 40 bytes.
+/// Maximum file size. A CRL may have a hundred thousand 40-byte entries.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// A file, and the flag that names it.
@@ -34,7 +34,7 @@ pub struct Pair {
 }
 
 impl File {
-    /// `flag` with its dashes.
+    /// `flag` includes its leading dashes.
     #[must_use]
     pub fn new(flag: &str, path: &Path) -> Self {
         Self { flag: flag.to_owned(), path: path.to_owned() }
@@ -68,23 +68,23 @@ impl File {
             .ok_or_else(|| self.fail("unsupported key; use RSA of 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519"))
     }
 
-    /// The certificates in it, at least one.
+    /// Returns the file's certificates. Fails if it has none.
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
         let found = found.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
         if found.is_empty() { Err(self.fail("it holds no certificate in PEM form")) } else { Ok(found) }
     }
 
-    /// Whom the certificate names as a user, if it names anybody.
+    /// Returns the certificate's common name, if any.
     ///
     /// # Errors
-    /// If it is no certificate.
+    /// Fails if the file holds no valid certificate.
     pub fn common_name(&self) -> Result<Option<String>, String> {
         let facts = Facts::read(&self.certificates()?[0]).map_err(|why| self.fail(why))?;
         Ok(Some(facts.caller.common_name).filter(|name| !name.is_empty()))
     }
 
-    /// What is in use of it, for people: of a chain the first, which is somebody's own; of authorities all.
+    /// Describes the certificates in use: the leaf of a chain, or all those in a CA file.
     pub(super) fn described(&self, authorities: bool) -> Result<Vec<Certificate>, String> {
         let found = self.certificates()?;
         let shown = if authorities { &found[..] } else { &found[..1] };
@@ -110,7 +110,7 @@ impl File {
 }
 
 impl Pair {
-    /// The pair, if it can be shown to somebody now.
+    /// Loads the pair, checking that the certificate is currently valid and matches the key.
     pub(super) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
         let certificates = self.certificate.certificates()?;
         let facts = Facts::read(&certificates[0]).map_err(|why| self.certificate.fail(why))?;

@@ -1,4 +1,4 @@
-//! Files of certificates and of those that were revoked, and certificates that others show.
+//! Fuzzes certificate files, CRL files and peer certificates.
 
 use std::{os::fd::AsRawFd as _, path::PathBuf};
 
@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::{facts::Facts, files::File, revoked::Revoked};
 
-/// The first byte says whether the rest is a file, or what is within its armour.
+/// The first byte selects whether the rest is a complete file or the content of a PEM block.
 pub(crate) fn certificates(input: &[u8]) {
     let Some((&what, rest)) = input.split_first() else { return };
     let file = match what % 3 {

@@ -1,4 +1,4 @@
-//! What is asked of a certificate beside who vouches for it.
+//! Certificate checks beyond chain verification.
 
 use std::{
     net::IpAddr,
@@ -27,7 +27,7 @@ pub(super) struct Judge {
 
 impl Judge {
     /// # Errors
-    /// If the list of revoked certificates cannot be read.
+    /// Fails if the CRL cannot be read.
     pub(super) fn new(flags: &TlsFlags) -> Result<Self, String> {
         // etcd's flags: `--client-crl-file`, `--peer-crl-file`.
         let prefix = if flags.prefix.is_empty() { "client-" } else { flags.prefix };
@@ -46,7 +46,7 @@ impl Judge {
         })
     }
 
-    /// Whose chain it is, if it may come in.
+    /// Checks the allowed names and revocation, and returns the chain's identity.
     pub(super) fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
         let first = chain.first().ok_or("an empty chain of certificates")?;
         let facts = Facts::read(first)?;
@@ -64,7 +64,7 @@ impl Judge {
         }
         if let Some(revoked) = &self.revoked {
             let now = revoked.now();
-            // Nobody knows who was revoked by now.
+            // Fail closed: the current revocations are unknown.
             if let Some(trouble) = &now.trouble {
                 return Err(trouble.clone());
             }
@@ -80,8 +80,8 @@ fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     EndEntityCert::try_from(&leaf.der).is_ok_and(|end| end.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
-/// A certificate that names hosts is taken from those hosts only: whoever stole it has to use it there. Names are looked
-/// up both ways, as in etcd, because a wildcard can only be compared with the name that an address has.
+/// Checks that a certificate that names hosts is used from one of them, which limits the use of a stolen one. As in
+/// etcd, both reverse and forward DNS are tried, because a wildcard can match only a reverse lookup.
 pub(super) async fn comes_from(caller: &Caller, from: IpAddr) -> Result<(), String> {
     if caller.addresses.contains(&from) || (caller.addresses.is_empty() && caller.dns_names.is_empty()) {
         return Ok(());
@@ -106,7 +106,7 @@ pub(super) async fn comes_from(caller: &Caller, from: IpAddr) -> Result<(), Stri
     refused()
 }
 
-/// etcd's wildcards stand for any number of labels.
+/// As in etcd, a wildcard matches any number of labels.
 fn covers(name: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     match name.strip_prefix('*') {

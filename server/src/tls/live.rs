@@ -1,4 +1,4 @@
-//! What was made of files, and is made again when they change.
+//! Values loaded from files and reloaded when the files change.
 
 use std::{
     fs,
@@ -10,28 +10,28 @@ use std::{
 
 use arc_swap::ArcSwap;
 
-/// A file that changed so lately may change again without a trace: its stamp counts time in ticks of some milliseconds,
-/// and file systems on a network in seconds.
+/// A file changed this recently may change again with the same timestamp. Timestamp resolution is milliseconds, or
+/// seconds on network file systems.
 const YOUNG_SECS: i64 = 2;
 
-/// A value out of files, and how to make it.
+/// A value loaded from files, and its loader.
 pub(super) struct Live<T> {
     files: Vec<PathBuf>,
     make: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     state: ArcSwap<State<T>>,
 }
 
-/// What there is now.
+/// The result of the latest load.
 pub(super) struct State<T> {
-    /// None: look again in any case.
+    /// `None` forces a reload.
     stamps: Option<Vec<Option<Stamp>>>,
-    /// Of the last files that could be used.
+    /// The last successfully loaded value.
     pub(super) value: Arc<T>,
-    /// Why that are not the files as they are now.
+    /// Why the current files could not be loaded.
     pub(super) trouble: Option<String>,
 }
 
-/// Changes with a file's content. The time is that of the last change of any kind, which no tool can set.
+/// Metadata that changes with a file's content. Uses ctime, which tools cannot set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     device: u64,
@@ -54,7 +54,7 @@ impl Stamp {
     }
 }
 
-/// To be taken before the files are read: what changes afterwards is seen the next time.
+/// Call before reading the files, so that later changes are detected next time.
 fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
     let found: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
     (!found.iter().flatten().any(Stamp::is_young)).then_some(found)
@@ -62,7 +62,7 @@ fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
 
 impl<T> Live<T> {
     /// # Errors
-    /// The first time it must work.
+    /// Fails if the initial load fails.
     pub(super) fn new(
         files: Vec<PathBuf>,
         make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
@@ -73,7 +73,7 @@ impl<T> Live<T> {
         Ok(Self { files, make: Box::new(make), state })
     }
 
-    /// As the files are now. Threads that find a change at the same time all act upon it, which harms nobody.
+    /// Returns the current state, reloading if the files changed. Concurrent reloads are harmless.
     pub(super) fn now(&self) -> Arc<State<T>> {
         let known = self.state.load_full();
         let found = stamps(&self.files);
@@ -120,7 +120,7 @@ mod tests {
         let file = folder.path().join("n");
         fs::write(&file, "1").unwrap();
         let live = number(&file);
-        // Same length, same tick of the clock perhaps.
+        // These writes have the same length and possibly the same timestamp.
         for n in 2..9 {
             fs::write(&file, n.to_string()).unwrap();
             assert_eq!(*live.now().value, n);

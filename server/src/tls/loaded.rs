@@ -1,4 +1,4 @@
-//! Which certificates are in use, for whoever exchanged their files and wants to see that it counts.
+//! Reports the certificates in use, so that operators can confirm a rotation.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -7,30 +7,30 @@ use rustls::pki_types::CertificateDer;
 
 use super::{Dialer, Server, facts::Facts, live::State};
 
-/// A certificate out of a file.
+/// A certificate loaded from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     pub file: PathBuf,
-    /// SHA-256 of all of it.
+    /// SHA-256 of the entire certificate.
     pub fingerprint: [u8; 32],
     pub subject: String,
-    /// Seconds since 1970.
+    /// The expiry time in Unix seconds.
     pub not_after: i64,
-    /// It is not shown, but vouches for those that others show.
+    /// Whether it is a trusted CA rather than a presented certificate.
     pub is_authority: bool,
 }
 
-/// The same where it is in use.
+/// A certificate and where it is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
     /// The kind of port, or `members` for connections that this member opens to others.
     pub door: &'static str,
     pub certificate: Certificate,
-    /// Why the files as they are now are not in use instead; empty: they are.
+    /// Why the current files could not be loaded. Empty if they are in use.
     pub trouble: String,
 }
 
-/// Something that was made of certificates.
+/// A TLS configuration and its certificates.
 pub(super) struct Made<Config> {
     pub(super) config: Arc<Config>,
     pub(super) certificates: Vec<Certificate>,
@@ -44,7 +44,7 @@ impl Certificate {
     }
 }
 
-/// Whoever shows certificates, or looks at them.
+/// All components that present or verify certificates.
 #[derive(Default)]
 pub struct Certificates {
     pub servers: Vec<Arc<Server>>,
@@ -52,7 +52,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// What the next handshakes will use.
+    /// Returns the certificates that the next handshakes will use.
     #[must_use]
     pub fn loaded(&self) -> Vec<Loaded> {
         let mut all: Vec<_> = self.servers.iter().flat_map(|server| server.loaded()).collect();

@@ -1,29 +1,32 @@
-//! TLS: from flags and files to handshakes, and who the other end is.
+//! TLS configuration, handshakes and peer identity.
 //!
-//! `tls` promises that nobody comes in whose certificate the operator's authorities do not vouch for, where they are to;
-//! that certificates, keys, authorities and lists of revoked certificates count from the first handshake after their files
-//! changed, while connections that stand are left alone; and that no handshake lasts longer than
-//! `--tls-handshake-timeout`.
+//! Where client certificates are required, only those certified by a trusted CA are accepted. Changes to certificate,
+//! key, CA and CRL files take effect at the next handshake, without affecting open connections. No handshake lasts
+//! longer than `--tls-handshake-timeout`.
 //!
 //! # Invariants
-//! - *Nobody is let in unjudged.* [`Server::accept`] gives a stream only after the chain, the names, the list of revoked
-//!   certificates and, between members, the address that it comes from were looked at
-//!   (`each_defect_of_a_certificate_on_each_listener` in the test crate, against a real etcd).
-//! - *Half a change changes nothing.* A new certificate whose key is not there yet leaves the old pair in use
-//!   (`live::tests`). Only a list of revoked certificates that cannot be read lets nobody in: etcd does the same.
-//! - *No session is resumed*, so that what was revoked does not come back with a ticket.
-//! - *A start with files that cannot work is refused*, with the flag and the file in the text (`files::tests`).
 //!
-//! # Life of a handshake
-//! 1. The files' stamps are compared ([`live`]): a few calls of the system, a thousandth of what a handshake takes.
-//! 2. rustls does the handshake; [`trust`] builds the chain to an authority that is valid now.
-//! 3. The certificate is read once ([`facts`]) and judged; what it says of the client goes with the connection
+//! - *Every connection is validated.* [`Server::accept`] returns a stream only after checking the chain, the names, the
+//!   CRL and, between members, the source address (`each_defect_of_a_certificate_on_each_listener` in the test crate,
+//!   against a real etcd).
+//! - *A partial update has no effect.* The old pair stays in use until a new certificate's key is present
+//!   (`live::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.
+//! - *Sessions are never resumed*, so a session ticket cannot bypass revocation.
+//! - *Unusable files fail start-up*, with an error that names the flag and the file (`files::tests`).
+//!
+//! # Handshake steps
+//!
+//! 1. [`live`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
+//! 2. rustls performs the handshake, and [`trust`] builds a chain to a currently valid CA.
+//! 3. The certificate is parsed ([`facts`]) and checked, and the client's identity is attached to the connection
 //!    ([`Shown`]).
 //!
-//! # Not here
-//! Sockets, and what a user may do. Suites without forward secrecy and versions before 1.2 do not exist in rustls.
+//! # Out of scope
 //!
-//! References: etcd `client/pkg/transport/{listener,listener_tls}.go` for what its operators rely on; RFC 5280.
+//! Sockets and user permissions. rustls does not support suites without forward secrecy or versions before 1.2.
+//!
+//! References: etcd's `client/pkg/transport/{listener,listener_tls}.go` for the behavior that operators rely on; RFC
+//! 5280.
 
 mod algorithms;
 pub(crate) mod der;
@@ -54,5 +57,5 @@ pub use self::{
     server::{Refused, Server},
 };
 
-/// What is inside a connection with TLS, whoever began it.
+/// A client or server TLS stream.
 pub type Stream<Wire = tokio::net::TcpStream> = tokio_rustls::TlsStream<Wire>;

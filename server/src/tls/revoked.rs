@@ -1,4 +1,5 @@
-//! Revoked certificates. As in etcd their numbers count, whoever issued them, and the list's own date does not.
+//! Certificate revocation lists. As in etcd, only serial numbers are compared; the issuer and the list's date are
+//! ignored.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use super::{
     files::File,
 };
 
-/// The numbers of the revoked.
+/// The revoked serial numbers.
 #[derive(Debug)]
 pub(super) struct Revoked(BTreeSet<Vec<u8>>);
 
@@ -21,7 +22,7 @@ impl Revoked {
             CertificateRevocationListDer::pem_slice_iter(file.pem_text()?.as_bytes()).collect();
         let lists = match in_pem {
             Ok(lists) if !lists.is_empty() => lists,
-            // etcd takes the plain form only.
+            // Fall back to DER, the only format that etcd accepts.
             _ => vec![CertificateRevocationListDer::from(&bytes[..])],
         };
         let mut revoked = BTreeSet::new();
@@ -33,7 +34,7 @@ impl Revoked {
         Ok(Self(revoked))
     }
 
-    /// None of a chain may be revoked.
+    /// Fails if any certificate in the chain is revoked.
     pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
         for certificate in chain {
             let facts = Facts::read(certificate)?;

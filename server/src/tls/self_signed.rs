@@ -1,4 +1,4 @@
-//! Certificates for `--auto-tls` and `--peer-auto-tls`: made once, beside the data, where etcd has them.
+//! Generates certificates for `--auto-tls` and `--peer-auto-tls`, and keeps them in the data directory as etcd does.
 
 use std::{
     fs,
@@ -14,13 +14,13 @@ use rustls::pki_types::UnixTime;
 use super::{facts::Facts, files::File};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// More years than any certificate is of use for.
+/// Upper bound on the validity period.
 const MOST_YEARS: u64 = 1000;
 
-/// The certificate and the key in a folder, made first if they are not there or have expired.
+/// Returns the certificate and key paths in a directory, generating both if they are missing or expired.
 ///
 /// # Errors
-/// If they cannot be made or written.
+/// Fails if they cannot be generated or written.
 pub fn make(folder: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, PathBuf), String> {
     let (certificate, key) = (folder.join("cert.pem"), folder.join("key.pem"));
     let made = File::new("--auto-tls", &certificate);
@@ -34,7 +34,7 @@ pub fn make(folder: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, P
     };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed(folder))?;
     let (pem, secret) = signed(hosts, years).map_err(|error| format!("cannot make a certificate: {error}"))?;
-    // The key first: a start that was cut short in between finds no certificate, and makes both again.
+    // Write the key first. After a crash in between, the next start finds no valid certificate and regenerates both.
     write(&key, &secret).map_err(failed(&key))?;
     write(&certificate, &pem).map_err(failed(&certificate))?;
     tracing::warn!(target: "conclave", file = %certificate.display(), years, "automatically generate certificates");
@@ -44,7 +44,7 @@ pub fn make(folder: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, P
 fn signed(hosts: Vec<String>, years: u64) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
-    // Clocks differ; a certificate of the future would be refused.
+    // Backdate to tolerate clock skew.
     params.not_before = (now - Duration::from_secs(60)).into();
     params.not_after = (now + YEAR * u32::try_from(years.min(MOST_YEARS)).expect("the bound is small")).into();
     params.distinguished_name = rcgen::DistinguishedName::new();

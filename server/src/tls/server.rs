@@ -1,4 +1,4 @@
-//! Connections that come in.
+//! Inbound TLS connections.
 
 use std::{
     io,
@@ -26,23 +26,23 @@ use super::{
 };
 use crate::config::TlsFlags;
 
-/// What both clients and probes speak. Go's clients insist on the first.
+/// ALPN protocols for clients and probes. Go clients require `h2`.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Takes TLS off connections.
+/// A TLS acceptor.
 pub struct Server {
-    /// Whose connections they are, for the log.
+    /// The listener's name, for the log.
     door: &'static str,
     config: Live<Made<ServerConfig>>,
     judge: Arc<Judge>,
-    /// Certificates that name hosts are taken from those hosts only.
+    /// Accept a certificate that names hosts only from those hosts.
     hosts_count: bool,
-    /// How long a handshake may take, names that have to be looked up included.
+    /// The handshake timeout, including DNS lookups.
     patience: Duration,
     said: Said,
 }
 
-/// Why a connection was not let in.
+/// Why a connection was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Refused {
     #[error("{0}")]
@@ -53,14 +53,14 @@ pub enum Refused {
     Certificate(String),
 }
 
-/// What is inside, and who it is.
+/// The TLS stream and the client's identity.
 type Accepted<Wire> = Result<(Stream<Wire>, Option<Arc<Caller>>), Refused>;
 
 impl Server {
-    /// `hosts_count`: see [`judge::comes_from`].
+    /// See [`judge::comes_from`] for `hosts_count`.
     ///
     /// # Errors
-    /// Names the flag and the file that cannot be used, and why.
+    /// Fails if a file is unusable, naming the flag, the file and the cause.
     pub fn new(door: &'static str, flags: &TlsFlags, hosts_count: bool, patience: Duration) -> Result<Self, String> {
         let prefix = flags.prefix;
         let pair = pair(flags)?;
@@ -105,11 +105,11 @@ impl Server {
         loaded::at(self.door, &self.config.now())
     }
 
-    /// Does the handshake, and says who is there if certificates are asked for. `from`: none for what did not come over the
-    /// network.
+    /// Performs the handshake, and returns the client's identity if certificates are required. `from` is `None` for a
+    /// Unix socket.
     ///
     /// # Errors
-    /// See [`Refused`]; the log has it already.
+    /// See [`Refused`]. The error has already been logged.
     pub async fn accept<Wire>(&self, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
@@ -143,7 +143,7 @@ impl Server {
     }
 }
 
-/// What is shown to whoever connects.
+/// Returns the server certificate and key.
 fn pair(flags: &TlsFlags) -> Result<Pair, String> {
     let (certificate, key) = (&flags.cert_file, &flags.key_file);
     if certificate.as_os_str().is_empty() || key.as_os_str().is_empty() {
@@ -158,7 +158,7 @@ fn pair(flags: &TlsFlags) -> Result<Pair, String> {
     Ok(Pair { certificate: file("cert-file", certificate), key: file("key-file", key) })
 }
 
-/// What is shown to whom this member connects to, if it is something of its own.
+/// Returns the separate client certificate and key, if configured.
 fn outgoing(flags: &TlsFlags) -> Result<Option<Pair>, String> {
     let (certificate, key) = (&flags.client_cert_file, &flags.client_key_file);
     let file = |name: &str, path| File::new(&format!("--{}{name}", flags.prefix), path);
@@ -177,7 +177,7 @@ fn outgoing(flags: &TlsFlags) -> Result<Option<Pair>, String> {
     }
 }
 
-/// The pair for connections that this member opens; None: it has nothing to show.
+/// Returns the certificate and key for outbound connections, if any.
 pub(super) fn shown_to_servers(flags: &TlsFlags) -> Result<Option<Pair>, String> {
     if flags.is_empty() {
         return Ok(None);
@@ -186,7 +186,7 @@ pub(super) fn shown_to_servers(flags: &TlsFlags) -> Result<Option<Pair>, String>
     Ok(Some(outgoing(flags)?.unwrap_or(usual)))
 }
 
-/// Refusals are logged once a second at most: whoever can connect could fill the disk otherwise.
+/// Logs at most one rejection per second, so that remote hosts cannot fill the disk.
 #[derive(Default)]
 struct Said {
     second: AtomicU64,
@@ -196,7 +196,7 @@ struct Said {
 impl Said {
     fn refused(&self, door: &str, from: Option<IpAddr>, why: &Refused) {
         let from = from.map_or_else(|| "this host".to_owned(), |from| from.to_string());
-        // Probes that only connect are no news.
+        // Probes that only connect are expected.
         if matches!(why, Refused::Handshake(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
             tracing::debug!(target: "conclave", %from, "a connection to the {door} port ended before its handshake");
             return;

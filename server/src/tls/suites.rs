@@ -1,4 +1,4 @@
-//! Which suites and versions there are.
+//! Supported cipher suites and TLS versions.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use rustls::{
 
 use crate::config::{TlsFlags, TlsVersions};
 
-/// Go's names of the suites of TLS 1.2 that there are here, old names included.
+/// Go's names for the supported TLS 1.2 suites, including legacy aliases.
 const SUITES: [(&str, CipherSuite); 8] = [
     ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256),
     ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384),
@@ -22,7 +22,8 @@ const SUITES: [(&str, CipherSuite); 8] = [
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256),
 ];
 
-/// Go takes these too. Those of TLS 1.3 cannot be chosen, there as here; the others are not safe and do not exist here.
+/// Names that Go accepts but that have no effect. TLS 1.3 suites are not configurable, as in Go; the rest are insecure
+/// and unsupported.
 const WITHOUT_EFFECT: [&str; 18] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -52,7 +53,7 @@ pub(super) fn versions(flags: &TlsFlags) -> Vec<&'static SupportedProtocolVersio
     }
 }
 
-/// The cryptography with the suites that the operator wants.
+/// Returns a crypto provider with the configured suites.
 pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> {
     let mut provider =
         CryptoProvider { signature_verification_algorithms: super::algorithms::SUPPORTED, ..ring::default_provider() };
@@ -68,7 +69,7 @@ pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, String> 
         }
     }
     provider.cipher_suites.retain(|suite| suite.tls13().is_some() || wanted.contains(&suite.suite()));
-    // The order says what is preferred, after those of TLS 1.3.
+    // Prefer TLS 1.3 suites, then the configured order.
     provider
         .cipher_suites
         .sort_by_key(|suite| wanted.iter().position(|one| *one == suite.suite()).map_or(0, |at| at + 1));

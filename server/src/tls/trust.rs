@@ -1,8 +1,7 @@
-//! Who vouches for a certificate: the chain to an authority, as Go builds it.
+//! Verifies certificate chains as Go does.
 //!
-//! Two things differ from what rustls does by itself, and operators of etcd rely on both: an authority whose own
-//! certificate has expired vouches for nobody, and a certificate that is itself among the trusted ones needs nobody to
-//! vouch for it, whatever it says that it is.
+//! etcd operators rely on two differences from rustls's defaults: an expired CA certifies nothing, and a certificate
+//! that is itself trusted needs no issuer, whether or not it is a CA.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,7 +21,7 @@ use super::{
     leaf::{Leaf, OverOriginal},
 };
 
-/// Authorities.
+/// A set of trusted certificates.
 #[derive(Debug)]
 pub(super) struct Trust {
     anchors: Vec<(TrustAnchor<'static>, Facts)>,
@@ -31,7 +30,7 @@ pub(super) struct Trust {
     provider: Arc<CryptoProvider>,
 }
 
-/// What a certificate is shown for.
+/// The role in which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
     ByServer,
@@ -54,7 +53,7 @@ impl ExtendedKeyUsageValidator for Shown {
 }
 
 impl Trust {
-    /// Those of a file, or the system's.
+    /// Loads the CAs from `file`, or else from the system.
     pub(super) fn load(file: Option<&File>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
         let certificates = match file {
             Some(file) => file.authorities()?,
@@ -62,7 +61,7 @@ impl Trust {
         };
         let mut anchors = Vec::new();
         for certificate in &certificates {
-            // A damaged one among the system's is skipped, as everywhere.
+            // Skip invalid system certificates, as is customary.
             let read = anchor_from_trusted_cert(certificate).map_err(|error| error.to_string());
             match (read.and_then(|anchor| Ok((anchor.to_owned(), Facts::read(certificate)?))), file) {
                 (Ok(anchor), _) => anchors.push(anchor),
@@ -105,7 +104,7 @@ fn other(why: String) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(why)))).into()
 }
 
-/// The other end is told what kind of defect it is.
+/// Maps the error so that the peer receives a specific alert.
 fn translated(error: webpki::Error) -> rustls::Error {
     use webpki::Error;
     match error {
@@ -176,11 +175,11 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Looks at servers.
+/// Verifies server certificates.
 #[derive(Debug)]
 pub(super) enum Servers {
     Trusted(Trust),
-    /// Whoever it is. That it has the key of what it shows is still checked.
+    /// Accepts any certificate, but still verifies that the server holds its key.
     Anybody(Arc<CryptoProvider>),
 }
 

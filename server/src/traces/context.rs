@@ -1,10 +1,10 @@
-//! What a caller says of the trace that it is in: W3C Trace Context, in metadata.
+//! Parses the caller's W3C Trace Context from request metadata.
 
 use http::HeaderMap;
 
 /// The caller's trace is being recorded.
 pub(super) const SAMPLED: u32 = 1;
-/// OTLP's own flags beside W3C's: whether the parent was in another process is known, and it was.
+/// OTLP's additional flags: whether the parent is remote is known, and the parent is remote.
 pub(super) const KNOWS_REMOTE: u32 = 1 << 8;
 pub(super) const IS_REMOTE: u32 = 1 << 9;
 
@@ -14,15 +14,15 @@ const MOST_STATE: usize = 512;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Context {
     pub(super) trace_id: [u8; 16],
-    /// Of the caller.
+    /// The caller's span ID.
     pub(super) span_id: Vec<u8>,
     pub(super) sampled: bool,
-    /// What vendors keep there, passed on unread.
+    /// Vendor data, propagated unparsed.
     pub(super) state: String,
 }
 
 impl Context {
-    /// Nothing where there is none, or none that can be read: then a trace may begin here.
+    /// Returns `None` if the context is missing or invalid. A new trace may then start here.
     pub(super) fn read(headers: &HeaderMap) -> Option<Self> {
         let parent = headers.get("traceparent")?.as_bytes();
         let mut parts = parent.splitn(5, |byte| *byte == b'-');
@@ -30,7 +30,7 @@ impl Context {
         let trace_id = hexadecimal::<16>(parts.next()?).filter(|id| *id != [0; 16])?;
         let span_id = hexadecimal::<8>(parts.next()?).filter(|id| *id != [0; 8])?;
         let [flags] = hexadecimal(parts.next()?)?;
-        // Later versions may add parts; the first one has none, and the last one is no version.
+        // Only versions after 0 may have extra parts, and version 0xff is invalid.
         if version == 0xff || version == 0 && parts.next().is_some() {
             return None;
         }
@@ -44,7 +44,7 @@ impl Context {
     }
 }
 
-/// Small letters only, as the standard wants it.
+/// Decodes hexadecimal, in lowercase only as the standard requires.
 fn hexadecimal<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     let digit = |letter: u8| match letter {
         b'0'..=b'9' => Some(letter - b'0'),

@@ -1,4 +1,4 @@
-//! The way of spans to the collector: gathered, sent in one call, and tried again for some time.
+//! Exports spans to the collector in batches, with bounded retries.
 
 use std::{
     sync::{
@@ -22,29 +22,27 @@ use crate::{config::TracesConfig, unary};
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// Most spans in one call, and how long the first of them waits for the others (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`,
-/// `OTEL_BSP_SCHEDULE_DELAY`).
+/// Maximum batch size and delay (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, `OTEL_BSP_SCHEDULE_DELAY`).
 const BATCH: usize = 512;
 const GATHER: Duration = Duration::from_secs(5);
 
-/// How long a call may take (`OTEL_EXPORTER_OTLP_TIMEOUT`), and its connection.
+/// Timeouts for a call (`OTEL_EXPORTER_OTLP_TIMEOUT`) and for connecting.
 const CALL: Duration = Duration::from_secs(10);
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// Pauses after a call that failed: the first, and the longest of those that double. After a minute newer spans are of more
-/// interest.
+/// Initial and maximum retry backoff. After a minute, a batch is dropped in favor of newer spans.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const GIVE_UP: Duration = Duration::from_secs(60);
 
-/// What a member that ends has left for its last spans.
+/// Time allowed for the final export at shutdown.
 const LAST_CALL: Duration = Duration::from_secs(2);
 
 pub(super) struct Exporter {
     address: String,
     resource: Resource,
     dropped: Arc<AtomicU64>,
-    /// What the log says of them.
+    /// The number of dropped spans already logged.
     told: u64,
     ends: watch::Receiver<bool>,
     failing: bool,
@@ -60,7 +58,7 @@ impl Exporter {
         Self { address: config.address.clone(), resource, dropped, told: 0, ends, failing: false }
     }
 
-    /// Until the member ends.
+    /// Runs until the member stops.
     pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>) {
         loop {
             let mut batch = Vec::new();
@@ -103,7 +101,7 @@ impl Exporter {
             }
             tokio::select! {
                 () = sleep(pause) => {}
-                // A sender that is gone means the same.
+                // A dropped sender also means shutdown.
                 _ = self.ends.wait_for(|ends| *ends) => {}
             }
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -128,14 +126,14 @@ impl Exporter {
     }
 }
 
-/// Comes back when the member has been ending for as long as a last call may take.
+/// Completes `LAST_CALL` after shutdown begins.
 async fn out_of_time(mut ends: watch::Receiver<bool>) {
-    // A sender that is gone means the same.
+    // A dropped sender also means shutdown.
     let _ = ends.wait_for(|ends| *ends).await;
     sleep(LAST_CALL).await;
 }
 
-/// Waits for a span, and then for a full batch or the end of its time. False: there will be no more.
+/// Waits for a span, then for a full batch or the batch delay. Returns false if the channel is closed.
 async fn gather(spans: &mut mpsc::Receiver<Span>, batch: &mut Vec<Span>) -> bool {
     if spans.recv_many(batch, BATCH).await == 0 {
         return false;

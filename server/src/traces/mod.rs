@@ -1,21 +1,22 @@
-//! Spans of clients' calls, for a collector of traces (OpenTelemetry). Off unless `--enable-distributed-tracing` is set.
+//! OpenTelemetry spans for client calls. Disabled unless `--enable-distributed-tracing` is set.
 //!
-//! A caller that is traced says so in W3C's `traceparent`, and the call becomes a part of its trace; of the others as many
-//! begin a trace as `--distributed-tracing-sampling-rate` asks for. What etcd's library decides, this decides the same way, so
-//! a trace goes through members of both kinds.
+//! A call with a W3C `traceparent` joins its caller's trace. Other calls start a trace at the rate set by
+//! `--distributed-tracing-sampling-rate`. Sampling decisions match etcd's library, so a trace can span both kinds of
+//! member.
 //!
-//! *Invariants*
-//! - Nobody waits for the collector: spans wait in a bounded queue, and what finds no place is dropped and counted
+//! # Invariants
+//!
+//! - Calls never wait for the collector. Spans go into a bounded queue, and overflow is dropped and counted
 //!   (`tests::a_collector_that_is_away`).
-//! - A span holds names of methods, codes and addresses: no key, no value, no user.
-//! - Off, or for a call that is not sampled, it costs a look at an `Option` or at one header.
+//! - A span contains method names, codes and addresses, but no keys, values or users.
+//! - A call that is not traced costs one check of an `Option` or a header.
 //!
-//! *Life of a span*: [`Traces::begin`] when the headers of a call are there, [`Span::end`] when the call is counted as handled;
-//! [`export`] gathers spans for some seconds and sends them in one call.
+//! [`Traces::begin`] starts a span when a call's headers arrive, and [`Span::end`] ends it when the call is counted as
+//! handled. [`export`] batches spans for a few seconds and sends them in one call.
 //!
-//! *Not here*: which calls there are (`api`); the gRPC call to the collector (`unary`).
+//! The traced calls are in `api`, and the gRPC client is in `unary`.
 //!
-//! References: W3C Trace Context; OpenTelemetry's conventions for RPC; etcd `server/embed/config_tracing.go`.
+//! References: W3C Trace Context; OpenTelemetry's RPC conventions; etcd's `server/embed/config_tracing.go`.
 
 mod context;
 mod export;
@@ -43,16 +44,16 @@ use crate::{config::TracesConfig, error::Code};
 use context::Context;
 use export::Exporter;
 
-/// Spans that wait for the collector (`OTEL_BSP_MAX_QUEUE_SIZE`). One is some 300 bytes.
+/// Maximum queued spans, of about 300 bytes each (`OTEL_BSP_MAX_QUEUE_SIZE`).
 const QUEUE: usize = 2048;
 
 const MILLION: u128 = 1_000_000;
 
-/// All spans of a member. What waits is sent when it is dropped, or given up soon.
+/// A member's tracer. Dropping it flushes queued spans, with a short timeout.
 pub struct Traces {
-    /// Traces whose random part is below this are begun here.
+    /// A new trace is sampled if the random part of its ID is below this.
     bound: u64,
-    /// Nothing while it is dropped.
+    /// `None` only during drop.
     queue: Option<mpsc::Sender<otlp::Span>>,
     dropped: Arc<AtomicU64>,
     ending: watch::Sender<bool>,
@@ -77,12 +78,12 @@ impl Traces {
         let exporter = thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(exporter.run(spans));
         })?;
-        // As etcd's library has it: of the last 8 bytes of an id 63 bits count.
+        // As in etcd's library, sampling uses 63 bits of the ID's last 8 bytes.
         let bound = u64::try_from((u128::from(config.per_million) << 63) / MILLION).unwrap_or(u64::MAX);
         Ok(Self { bound, queue: Some(queue), dropped, ending, exporter: Some(exporter) })
     }
 
-    /// A call begins. Nothing if it is not to be traced.
+    /// Starts a span for a call. Returns `None` if it is not sampled.
     pub fn begin(
         self: &Arc<Self>,
         (service, method): (&str, &str),
@@ -128,14 +129,14 @@ impl Drop for Traces {
         self.ending.send_replace(true);
         self.queue = None;
         if let Some(exporter) = self.exporter.take() {
-            // An exporter that panicked has said so.
+            // A panic has already been reported.
             let _ = exporter.join();
         }
     }
 }
 
 impl Span {
-    /// The call is over. Text is what the client was told.
+    /// Ends the span. `text` is the status message sent to the client.
     pub fn end(mut self, code: Code, text: &str) {
         self.span.end_time_unix_nano = now();
         self.span.attributes.push(number("rpc.grpc.status_code", i64::from(code as u8)));
@@ -148,7 +149,7 @@ impl Span {
     }
 }
 
-/// By OpenTelemetry's conventions a server did not fail when the client asked for something wrong.
+/// By OpenTelemetry's conventions, client errors do not mark a server span as failed.
 fn is_servers_fault(code: Code) -> bool {
     matches!(
         code,

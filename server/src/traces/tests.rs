@@ -14,7 +14,7 @@ fn what_callers_say() {
     let good = read("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").unwrap();
     assert_eq!((good.trace_id[0], &good.span_id[..2], good.sampled), (0x0a, &[0xb7, 0xad][..], true));
     assert!(!read("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-02").unwrap().sampled);
-    // A later version may say more behind it.
+    // A later version may append fields.
     assert!(read("01-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-more").is_some());
     for wrong in [
         "",
@@ -32,7 +32,7 @@ fn what_callers_say() {
 }
 
 fn to_nobody(per_million: u32) -> Arc<Traces> {
-    // A port that was free a moment ago, and on which nobody listens.
+    // A port that was just free, so nothing listens on it.
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let config = TracesConfig { address, service_name: "c".into(), instance_id: String::new(), per_million };
     Arc::new(Traces::start(&config).unwrap())
@@ -49,7 +49,7 @@ fn as_many_are_traced_as_were_asked_for() {
     assert!((2_000..3_000).contains(&traced(250_000)));
 }
 
-/// Nobody waits for it: not a call, nor for long the member's end.
+/// An unreachable collector never blocks calls, and delays shutdown only briefly.
 #[test]
 fn a_collector_that_is_away() {
     let traces = to_nobody(1_000_000);

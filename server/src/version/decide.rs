@@ -1,8 +1,8 @@
-//! What a leader decides about versions, from the table alone.
+//! The leader's version decisions, based only on the version table.
 
 use super::{Able, Agreed, Version};
 
-/// etcd's cluster version while some member has not said what it serves (`version.MinClusterVersion`).
+/// The cluster version while a member has not published its own (etcd's `version.MinClusterVersion`).
 const LOWEST: Version = Version { major: 3, minor: 0, patch: 0 };
 
 /// One step; the next one follows when it is applied.
@@ -10,11 +10,11 @@ const LOWEST: Version = Version { major: 3, minor: 0, patch: 0 };
 pub enum Decision {
     Cluster(Version),
     Level(u32),
-    /// All members serve the version that was to be gone back to.
+    /// All members serve the downgrade's target version.
     EndDowngrade,
 }
 
-/// What is to be proposed next, if anything. `parties`: for each member whether it votes, and what it published.
+/// Returns the next proposal, if any. `parties` holds each member's voter status and published capabilities.
 #[must_use]
 pub fn decide(agreed: &Agreed, parties: &[(bool, Option<Able>)]) -> Option<Decision> {
     let lowest = parties.iter().map(|(_, able)| able.map(|able| able.serves)).min().flatten();
@@ -42,7 +42,7 @@ pub fn decide(agreed: &Agreed, parties: &[(bool, Option<Able>)]) -> Option<Decis
     }
 }
 
-/// etcd goes back one minor version at a time.
+/// Returns whether `to` is one minor version below `from`, the only downgrade that etcd allows.
 #[must_use]
 pub fn may_downgrade(from: Version, to: Version) -> bool {
     from.minor.checked_sub(1) == Some(to.minor) && from.major == to.major && to.patch == 0

@@ -1,25 +1,27 @@
-//! Versions and levels: what all members can do, and what may therefore be used.
+//! Negotiates the versions and feature level that all members support.
 //!
-//! Three values that never mix:
-//! - *the level* is Conclave's own: a number that rises when the log or the state learns something new. Each member
-//!   publishes the highest one that it understands; the leader agrees on the lowest of them, and nothing that needs a
-//!   higher one is proposed. A member below the agreed level does not start, since it would stop at the first entry that it
-//!   does not understand.
-//! - *the cluster version* is etcd's, on the wire: major and minor of the lowest version of etcd that a member serves.
-//!   Clients decide by it what they may ask.
-//! - *the product's version* is for people, and decides nothing.
+//! There are three independent values:
 //!
-//! *Invariants*
-//! - The agreed level never falls, and is never above that of a voter that published one (`tests::levels`).
-//! - A voter that has published nothing is taken for level 1 and holds everything else where it is.
-//! - What a leader decides here counts only in the term in which it was proposed (`state` script `versions`).
-//! - The cluster version goes etcd's ways and no other: up to what all members serve, and down by one minor while a
-//!   downgrade is enabled (`tests::cluster_versions`).
-//! - A stored value reads back as it was written, and the bytes never change meaning (`tests::golden`).
+//! - The *feature level* is Conclave's own, and increases when the log or state gains a feature. Each member publishes
+//!   the highest level that it supports. The leader proposes the lowest of these, and no command that needs a higher
+//!   one is proposed. A member below the agreed level does not start, because it would stop at the first unsupported
+//!   entry.
+//! - The *cluster version* is the major and minor of the lowest etcd version that any member serves. Clients use it to
+//!   select features.
+//! - The *product version* is informational.
 //!
-//! *Not here*: publishing and proposing (`node`), what commands need which level (`node::encode`), texts (`api`).
+//! # Invariants
 //!
-//! References: etcd's `server/etcdserver/version` for the flow of negotiation and downgrade.
+//! - The agreed level never decreases, and never exceeds a voter's published level (`tests::levels`).
+//! - A voter that has published nothing counts as level 1 and blocks other changes.
+//! - A leader's decision applies only in the term in which it was proposed (`state` script `versions`).
+//! - The cluster version changes only as in etcd: up to the version that all members serve, or down one minor version
+//!   during a downgrade (`tests::cluster_versions`).
+//! - Stored values round-trip, and their encoding is stable (`tests::golden`).
+//!
+//! `node` publishes and proposes, `node::encode` assigns levels to commands, and `api` holds the messages.
+//!
+//! References: etcd's `server/etcdserver/version` for negotiation and downgrade.
 
 mod decide;
 mod table;
@@ -31,7 +33,7 @@ pub use table::{agreed, cluster, member, members, put_cluster, put_member};
 
 use std::fmt;
 
-/// The version of etcd whose contract is served; clients compare it to decide what they may ask for.
+/// The etcd version whose API is served. Clients use it to select features.
 pub const ETCD: Version = Version { major: 3, minor: 7, patch: 1 };
 
 /// A version of etcd.
@@ -43,13 +45,13 @@ pub struct Version {
 }
 
 impl Version {
-    /// What the version of a cluster keeps of it.
+    /// Returns the version with patch 0, as used for the cluster version.
     #[must_use]
     pub fn minor(self) -> Self {
         Self { patch: 0, ..self }
     }
 
-    /// As etcd reads a downgrade's target: three numbers, or two; what follows the third number does not matter.
+    /// Parses a downgrade target as etcd does: two or three numbers. A suffix after the third is ignored.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         // Go's semver takes a pre-release and metadata of letters, digits, dots and hyphens.
@@ -61,7 +63,7 @@ impl Version {
         }
         let mut parts = numbers.split('.').map(number);
         let (major, minor, patch) = (parts.next()??, parts.next()??, parts.next().unwrap_or(Some(0))?);
-        // Two numbers and more behind them are no version, with ".0" added or not.
+        // Two numbers with a suffix are invalid, even with ".0" appended.
         let short = numbers.split('.').count() == 2;
         (parts.next().is_none() && !(short && (pre.is_some() || metadata.is_some()))).then_some(Self {
             major,
@@ -75,7 +77,7 @@ fn is_identifier(part: &str) -> bool {
     !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Leading zeros do not matter. What fits etcd's 64 bits and not ours is no version that there is.
+/// Allows leading zeros. A number that fits etcd's 64 bits but not `u32` saturates, and matches no real version.
 fn number(text: &str) -> Option<u32> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let number = digits.then(|| text.parse::<i64>().ok())??;
@@ -88,26 +90,26 @@ impl fmt::Display for Version {
     }
 }
 
-/// What a member is able to do.
+/// A member's capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Able {
-    /// The highest level that it understands.
+    /// The highest supported feature level.
     pub level: u32,
     /// The version of etcd that it serves.
     pub serves: Version,
 }
 
-/// What the cluster agreed upon.
+/// The cluster's agreed feature level and versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
     pub level: u32,
     /// etcd's cluster version; None before the first leader decided it.
     pub cluster: Option<Version>,
-    /// The version to go back to, while that is wanted.
+    /// The target version, while a downgrade is enabled.
     pub downgrade: Option<Version>,
 }
 
 impl Agreed {
-    /// Before anything was agreed upon.
+    /// The initial value.
     pub const FIRST: Self = Self { level: 1, cluster: None, downgrade: None };
 }

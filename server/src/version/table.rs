@@ -1,8 +1,8 @@
-//! The table: what each member published, and what was agreed upon.
+//! The version table: each member's capabilities, and the cluster's agreed values.
 //!
-//! Values, version 1. Of a member, as varints: level, then major, minor and patch of the version that it serves. Of what
-//! was agreed upon, as varints: level; a byte that is 1 if there is a cluster version, and its major and minor; a byte that
-//! is 1 if there is a downgrade, and its major and minor.
+//! Version 1 values use varints. A member's value has its level, then the major, minor and patch of the version that it
+//! serves. The cluster's value has the level, then the cluster version and the downgrade target, each as a presence
+//! byte followed, if 1, by major and minor.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
@@ -25,7 +25,7 @@ pub fn member(read: &impl Read, member: MemberId) -> Option<Able> {
     read.get(&Key::MemberVersion(member)).map(|value| read_able(member, &value))
 }
 
-/// What all members published, by id.
+/// Returns all published capabilities, sorted by member ID.
 #[must_use]
 pub fn members(read: &impl Read) -> Vec<(MemberId, Able)> {
     let mut found = Vec::new();
@@ -61,7 +61,7 @@ fn read_able(member: MemberId, value: &[u8]) -> Able {
     })
 }
 
-/// What a value under `meta` says that was agreed upon; None if it cannot be read. For a state that is not the store's.
+/// Decodes a cluster version record from outside the store. Returns `None` if it is invalid.
 #[must_use]
 pub fn agreed(value: &[u8]) -> Option<Agreed> {
     decode_agreed(value)

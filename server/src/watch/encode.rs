@@ -1,8 +1,8 @@
-//! Bodies of WatchResponses: encoded once, shared by all watchers that are told the same.
+//! Encodes WatchResponse bodies once, to be shared by all watchers that get the same response.
 //!
-//! A body is a WatchResponse without its watch id: `header` (field 1), then `created` (3), `canceled` (4),
-//! `compact_revision` (5) and `cancel_reason` (6) or, with events, `events` (11) and `fragment` (7) behind them. The
-//! stream puts the watch id before it (see [`super::Frame`]).
+//! A body is a WatchResponse without its watch ID: `header` (field 1), then either `created` (3), `canceled` (4),
+//! `compact_revision` (5) and `cancel_reason` (6), or `events` (11) and `fragment` (7). The stream prepends the watch
+//! ID (see [`super::Frame`]).
 
 use std::borrow::Cow;
 
@@ -41,13 +41,13 @@ pub(super) const MAX_ENVELOPE_BYTES: usize = MAX_WATCH_ID + 46 + MORE_FRAGMENTS.
 /// The encoded field `fragment: true`.
 pub(super) const MORE_FRAGMENTS: [u8; 2] = [RESPONSE_FRAGMENT, 1];
 
-/// Who speaks: what all headers of this member have in common.
+/// Encodes responses with this member's header fields.
 #[derive(Clone, Debug)]
 pub(super) struct Encoder {
     cluster: ClusterId,
     member: MemberId,
     term: Term,
-    /// A response that may be fragmented is cut where it would reach this size.
+    /// Size at which a response is split, if the watcher allows fragments.
     max_fragment_bytes: usize,
 }
 
@@ -60,29 +60,29 @@ impl Encoder {
         self.term = term;
     }
 
-    /// A watcher exists from now on.
+    /// Confirms that a watcher was created.
     pub(super) fn created(&self, revision: Revision) -> Bytes {
         self.control(WatchResponse { created: true, ..self.response(revision) })
     }
 
-    /// A watcher was refused: both created and canceled, with the reason.
+    /// Rejects a watcher: sets `created`, `canceled` and the reason.
     pub(super) fn refused(&self, revision: Revision, reason: &str) -> Bytes {
         let cancel_reason = reason.to_owned();
         self.control(WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(revision) })
     }
 
-    /// A watcher ended because its client asked for it.
+    /// Confirms a client's cancellation.
     pub(super) fn canceled(&self, revision: Revision) -> Bytes {
         self.control(WatchResponse { canceled: true, ..self.response(revision) })
     }
 
-    /// A watcher ended because what it needs is compacted. Its header carries no revision, as etcd's does not.
+    /// Cancels a watcher that needs compacted revisions. As in etcd, the header has no revision.
     pub(super) fn compacted(&self, compacted: Revision) -> Bytes {
         let response = self.response(Revision(0));
         self.control(WatchResponse { canceled: true, compact_revision: compacted.0, ..response })
     }
 
-    /// Everything up to `revision` was told.
+    /// Reports that all events up to `revision` were sent.
     pub(super) fn progress(&self, revision: Revision) -> Bytes {
         self.control(self.response(revision))
     }
@@ -105,8 +105,8 @@ impl Encoder {
         }
     }
 
-    /// The bodies of one response: one, or several if it may be fragmented and is too long. `revision`: what the hub has
-    /// reached. A response with a single event is never cut.
+    /// Encodes events as one body, or several if they are too large and fragments are allowed. `revision` is the hub's
+    /// revision. A single event is never split.
     pub(super) fn events(&self, revision: Revision, events: &[&Change], how: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());
@@ -137,7 +137,7 @@ impl Encoder {
     }
 }
 
-/// What a watcher asked for beyond its range: watchers of one shape can share bodies.
+/// The watch options that affect encoding. Watchers with the same shape can share bodies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     pub(super) prev_kv: bool,
@@ -146,7 +146,7 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// What of a key is told.
+    /// Returns the key-value to send, without its value if `keys_only` is set.
     fn of(self, kv: &KeyValue) -> Cow<'_, KeyValue> {
         if self.keys_only && !kv.value.is_empty() {
             Cow::Owned(KeyValue { value: Bytes::new(), ..kv.clone() })

@@ -1,10 +1,10 @@
-//! Ranges that are watched, in the tree that finds them and in a list that is searched from end to end.
+//! Fuzzes the interval tree against a linear scan.
 
 use bytes::Bytes;
 
 use super::interval::{Interval, IntervalMap};
 
-/// Each three bytes are a range that comes or goes, and a key.
+/// Every three bytes give a range to insert or remove, and a key to look up.
 pub(crate) fn watched(input: &[u8]) {
     let (mut map, mut list) = (IntervalMap::default(), Vec::new());
     for step in input.chunks_exact(3).take(256) {

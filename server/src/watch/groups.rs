@@ -1,4 +1,4 @@
-//! Watchers that ask for the same are one group: one match and one encoding serve all of them.
+//! Groups watchers with identical requests, so that they share one match and one encoding.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -14,13 +14,14 @@ use super::{
 };
 use crate::mvcc::{Change, KeyRange, Kind};
 
-/// Place of a group; free to be given again when the group is gone.
+/// A group's slab index, reused after the group is removed.
 pub(super) type GroupId = usize;
 
-/// Room for hits that a group keeps: a revision seldom changes more keys of one range, and there may be 100,000 groups.
+/// Capacity of `hits` that a group retains. A revision rarely changes more keys in one range, and there may be 100,000
+/// groups.
 const HITS_KEPT: usize = 16;
 
-/// What is asked for: equal for all watchers of a group.
+/// The request shared by all watchers of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Wish {
     pub(super) ranges: Vec<KeyRange>,
@@ -42,7 +43,7 @@ impl Wish {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
     pub(super) watch_id: i64,
-    /// It was told an event since the last progress tick of its stream, which is progress enough.
+    /// An event was sent since the stream's last progress tick, so no notification is needed.
     pub(super) told: bool,
 }
 
@@ -58,16 +59,16 @@ pub(super) struct Group {
     pub(super) wish: Wish,
     /// Unlike a `GroupId`, this is never reused.
     pub(super) serial: u64,
-    /// Watchers in any state; without one the group goes.
+    /// Watchers in any state. The group is removed at zero.
     watchers: usize,
     pub(super) synced: BTreeMap<StreamId, Members>,
-    /// Which of the changes under the eye of a `match_all` concern this group, by their place. Empty between two.
+    /// Indexes of the changes that matched in the current `match_all`. Empty between uses.
     pub(super) hits: Vec<u32>,
 }
 
-/// All groups, found by the keys that they ask for.
+/// All groups, indexed by their watched keys.
 ///
-/// The hash map is only looked into, never walked, so its order cannot leak.
+/// The hash map is never iterated, so its order cannot affect results.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     slab: Vec<Option<Group>>,
@@ -79,7 +80,7 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// Adds a watcher to the group of `wish`, which is made if it is the first.
+    /// Adds a watcher to the group for `wish`, creating the group if needed.
     pub(super) fn join(&mut self, wish: Wish) -> GroupId {
         let first = wish.ranges.first().expect("a watcher asks for at least one range");
         let known = match self.at(first) {
@@ -138,7 +139,7 @@ impl Groups {
         }
     }
 
-    /// Takes a watcher, which is not synced any more, out of its group.
+    /// Removes a watcher from its group. It must not be synced.
     pub(super) fn leave(&mut self, id: GroupId) {
         let group = self.group_mut(id);
         group.watchers -= 1;
@@ -154,7 +155,7 @@ impl Groups {
         }
     }
 
-    /// From now on the watcher is told what is published.
+    /// Starts delivering published changes to the watcher.
     pub(super) fn sync(&mut self, id: GroupId, stream: StreamId, outbox: &Arc<Outbox>, member: Member) {
         let members = self.group_mut(id).synced.entry(stream);
         let ids = &mut members.or_insert_with(|| Members { outbox: outbox.clone(), ids: Vec::new() }).ids;
@@ -163,7 +164,7 @@ impl Groups {
         self.synced += 1;
     }
 
-    /// The watcher is no longer told what is published.
+    /// Stops delivering published changes to the watcher.
     pub(super) fn unsync(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> Member {
         let synced = &mut self.slab[id].as_mut().expect("a watcher's group exists").synced;
         let ids = &mut synced.get_mut(&stream).expect("a synced watcher is in its group").ids;
@@ -176,14 +177,14 @@ impl Groups {
         member
     }
 
-    /// The synced watcher, to read or set what it was told.
+    /// Returns a synced watcher's entry, for access to its `told` flag.
     pub(super) fn member_mut(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> &mut Member {
         let members = self.group_mut(id).synced.get_mut(&stream).expect("a synced watcher is in its group");
         let at = members.ids.binary_search_by_key(&watch_id, |member| member.watch_id);
         &mut members.ids[at.expect("a synced watcher is in its group")]
     }
 
-    /// Takes out all synced watchers of the stream in this group from place `from` on.
+    /// Unsyncs and returns the stream's watchers in this group, starting at index `from`.
     pub(super) fn unsync_rest(&mut self, id: GroupId, stream: StreamId, from: usize) -> Vec<Member> {
         let synced = &mut self.slab[id].as_mut().expect("the group was just looked at").synced;
         let members = synced.get_mut(&stream).expect("the stream was just looked at");
@@ -195,7 +196,7 @@ impl Groups {
         rest
     }
 
-    /// Takes out all synced watchers of all groups.
+    /// Unsyncs and returns the synced watchers of all groups.
     pub(super) fn unsync_all(&mut self) -> Vec<(StreamId, Member)> {
         let mut all = Vec::with_capacity(self.synced);
         for group in self.slab.iter_mut().flatten() {
@@ -212,8 +213,8 @@ impl Groups {
         self.synced
     }
 
-    /// Notes in each group's `hits` which of `changes` concern it; `touched` gets the groups that were hit. `concerns`
-    /// says of which groups to take note at all.
+    /// Records the matching `changes` in each group's `hits`, and adds matched groups to `touched`. Considers only
+    /// groups that `concerns` accepts.
     pub(super) fn match_all<'a>(
         &mut self,
         changes: impl Iterator<Item = &'a Change>,
@@ -232,7 +233,7 @@ impl Groups {
                         touched.push(id);
                     }
                     let place = u32::try_from(place).expect("a chunk holds fewer than 2^32 changes");
-                    // It may lie in several of the group's ranges.
+                    // A change may match several of the group's ranges.
                     if group.hits.last() != Some(&place) {
                         group.hits.push(place);
                     }
@@ -245,7 +246,7 @@ impl Groups {
         }
     }
 
-    /// Forgets the hits of groups that were touched, and the room for them if it was a lot.
+    /// Clears the hits of the touched groups and frees large buffers.
     pub(super) fn clear_hits(&mut self, touched: &mut Vec<GroupId>) {
         for id in touched.drain(..) {
             let hits = &mut self.group_mut(id).hits;
@@ -269,7 +270,7 @@ impl Groups {
     }
 }
 
-/// Where groups of a range are listed.
+/// The index entry for a key or range.
 enum Place {
     Key(Bytes),
     Range(Interval),

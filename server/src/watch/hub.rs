@@ -1,4 +1,4 @@
-//! The hub: who watches, and what reaches it.
+//! The hub, which tracks watchers and processes their input.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,12 +24,12 @@ use crate::{
     types::{ClusterId, MemberId, Revision, Term},
 };
 
-/// Arrivals dealt with in one step. Enough that taking them costs little beside them, few enough that streams are woken
-/// and lagging watchers get their piece about once a millisecond.
+/// Arrivals handled per step. Enough to amortize dequeuing, while streams and lagging watchers are still served about
+/// every millisecond.
 const ARRIVALS_PER_STEP: usize = 256;
 
-/// Answers kept for a stream that does not take what it was sent. Its task stops reading requests while the outbox is
-/// held, so only what was already under way can come; a client that gets here has its stream closed.
+/// Maximum control responses buffered for a held stream before it is closed. Its task stops reading requests while the
+/// outbox is held, so only requests already in flight add more.
 const MAX_HELD_ANSWERS: usize = 1024;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -37,7 +37,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 const CONNECTION_FULL: &str = "conclave: too many watchers on one connection";
 const MEMBER_FULL: &str = "conclave: too many watchers on this member";
 
-/// What a hub is told at the start.
+/// The hub's configuration.
 #[derive(Clone, Debug)]
 pub struct HubOptions {
     pub cluster: ClusterId,
@@ -51,26 +51,27 @@ pub struct HubOptions {
     /// Catch-up reads a revision whole up to this size, and scans a larger one in slices.
     pub max_revision_bytes: usize,
     pub memory: Budget,
-    /// Newest changes kept in memory.
+    /// Bytes of recent changes kept in memory.
     pub ring_bytes: usize,
     pub max_watchers: MaxWatchers,
 }
 
-/// How many watchers there may be at a time.
+/// Limits on concurrent watchers.
 #[derive(Clone, Copy, Debug)]
 pub struct MaxWatchers {
     pub in_all: usize,
-    /// Over all its streams.
+    /// Across all streams of a connection.
     pub per_connection: usize,
 }
 
 impl MaxWatchers {
-    /// A watcher with a range of its own takes up to about 600 B, so all together 60 MB; one client may take a tenth.
+    /// The default limits. A watcher with a unique range uses up to about 600 B, or 60 MB in total. One client may use
+    /// a tenth.
     pub const USUAL: Self = Self { in_all: 100_000, per_connection: 10_000 };
 }
 
 impl HubOptions {
-    /// What is right for a member with default flags.
+    /// Returns the options for a member with default flags.
     #[must_use]
     pub fn new(cluster: ClusterId, member: MemberId) -> Self {
         Self {
@@ -78,9 +79,9 @@ impl HubOptions {
             member,
             // etcd's default.
             progress_interval_ms: 600_000,
-            // etcd's default request limit of 1.5 MiB and its 512 KiB for what is around a request.
+            // etcd's default request limit of 1.5 MiB, plus its 512 KiB of overhead.
             max_fragment_bytes: 2 << 20,
-            // About 1,000 changes of 256 B, or 1 ms: synced watchers wait no longer for their events.
+            // About 1,000 changes of 256 B, which delays synced watchers by at most 1 ms.
             catch_up_bytes: 256 << 10,
             // The largest put of the default limits, with the value that it replaced.
             max_revision_bytes: 4 << 20,
@@ -92,16 +93,16 @@ impl HubOptions {
     }
 }
 
-/// Owns all watchers and decides who is told what. A plain value: a thread, or a simulator, steps it.
+/// Owns all watchers and routes events to them. A thread or the simulator drives it by calling `step`.
 #[derive(Debug)]
 pub struct Hub {
     pub(super) options: HubOptions,
     pub(super) encoder: Encoder,
-    /// The newest revision that reached the hub: synced watchers were told everything up to it.
+    /// The latest revision received. Synced watchers have all events up to it.
     pub(super) revision: Revision,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     pub(super) groups: Groups,
-    /// Lagging watchers of streams that flow, by what they need next.
+    /// Lagging watchers of streams that are not held, by next revision.
     pub(super) behind: BTreeSet<(Revision, StreamId, i64)>,
     /// Watchers that start in the future, by their start.
     pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
@@ -112,7 +113,7 @@ pub struct Hub {
     /// Outboxes that got frames and whose tasks are still to be woken.
     pub(super) owed: Vec<Arc<Outbox>>,
     pub(super) stats: Arc<HubStats>,
-    /// Room for the groups that a revision concerns, kept between revisions.
+    /// Scratch buffer for the groups that a revision matches.
     pub(super) touched: Vec<GroupId>,
     arrivals: Vec<Arrival>,
     watchers: usize,
@@ -120,7 +121,7 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// A hub for a store that stands where `view` stands.
+    /// Creates a hub at the view's revision.
     #[must_use]
     pub fn new(options: HubOptions, view: &ReadView) -> Self {
         Self::at(options, view.position.revision)
@@ -165,10 +166,10 @@ impl Hub {
         self.ticks.first().map(|(due_ms, _)| *due_ms)
     }
 
-    /// Takes what has arrived, acts once, and does one bounded piece of catch-up. True: there is more to do at once.
+    /// Processes arrivals and one bounded batch of catch-up. Returns true if more work is ready.
     ///
-    /// `view` must give a view at least as new as everything in the inbox: apply makes its view known before it
-    /// publishes. `now_ms` comes from a clock that never goes back.
+    /// `view` must return a view at least as new as everything in the inbox; apply publishes its view before its
+    /// changes. `now_ms` must be monotonic.
     pub fn step(&mut self, inbox: &Inbox, view: &dyn Fn() -> Arc<ReadView>, now_ms: u64) -> bool {
         let max_revision_bytes = self.options.max_revision_bytes;
         self.step_over(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
@@ -187,7 +188,7 @@ impl Hub {
         }
         self.arrivals = arrivals;
         more |= self.tick(now_ms);
-        // Those who are synced need not wait for the reading below.
+        // Wake synced watchers before the catch-up read.
         self.wake();
         if !self.behind.is_empty() {
             self.catch_up(past);
@@ -222,7 +223,7 @@ impl Hub {
         assert!(self.streams.insert(id, stream).is_none(), "the inbox numbers streams, each opens once");
     }
 
-    /// Refusals come in etcd's order, so that a request that is wrong twice gets etcd's answer.
+    /// Creates a watcher. Checks run in etcd's order, so a request with two errors gets etcd's response.
     fn create(&mut self, id: StreamId, create: Create) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if create.start.0 < 0 {
@@ -241,7 +242,7 @@ impl Hub {
         let Some(watch_id) = stream.choose_id(create.watch_id) else {
             return self.refuse(id, DUPLICATE_ID);
         };
-        // The answer first: nothing may come for a watcher that its client does not know yet.
+        // Respond first: the client must know the watcher before any event arrives.
         self.answer(id, Frame::new(watch_id, self.encoder.created(self.revision)));
         let Some(stream) = self.streams.get_mut(&id) else { return };
         self.watchers += 1;
@@ -269,7 +270,7 @@ impl Hub {
         }
     }
 
-    /// The watcher needs what happened from `next` on. It must not be listed anywhere else.
+    /// Marks a watcher as lagging from `next`. It must not be in any other list.
     pub(super) fn lag(&mut self, id: StreamId, group: GroupId, next: Revision, member: Member) {
         debug_assert!(next <= self.revision, "who needs only what is to come does not lag");
         let Member { watch_id, told } = member;
@@ -283,7 +284,7 @@ impl Hub {
         }
     }
 
-    /// The watcher has been told everything up to the hub's revision. It was lagging.
+    /// Marks a lagging watcher as synced once it has reached the hub's revision.
     pub(super) fn settle(&mut self, id: StreamId, group: GroupId, member: Member) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         assert!(stream.lagging.remove(&member.watch_id), "only a lagging watcher settles");
@@ -292,19 +293,19 @@ impl Hub {
         self.groups.sync(group, id, &stream.outbox, member);
     }
 
-    /// No watcher comes of this request. Clients know such an answer by its id, -1.
+    /// Rejects a create request. Clients recognize the response by its watch ID of -1.
     fn refuse(&mut self, stream: StreamId, reason: &str) {
         self.answer(stream, Frame::new(-1, self.encoder.refused(self.revision, reason)));
     }
 
-    /// An id that is not in use is passed over in silence, as in etcd.
+    /// Cancels a watcher. As in etcd, an unknown ID is ignored.
     fn cancel(&mut self, id: StreamId, watch_id: i64) {
         if self.remove(id, watch_id) {
             self.answer(id, Frame::new(watch_id, self.encoder.canceled(self.revision)));
         }
     }
 
-    /// Forgets a watcher. False: there is none with this id.
+    /// Removes a watcher. Returns false if the ID is unknown.
     fn remove(&mut self, id: StreamId, watch_id: i64) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         if !stream.watchers.contains_key(&watch_id) {
@@ -318,7 +319,7 @@ impl Hub {
         true
     }
 
-    /// Takes a watcher off all lists and out of its group; its id stays taken.
+    /// Removes a watcher from all lists and its group, but keeps its ID reserved.
     pub(super) fn end(&mut self, id: StreamId, watch_id: i64) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         let watcher = stream.watchers.get_mut(&watch_id).expect("only a known watcher is ended");
@@ -353,11 +354,11 @@ impl Hub {
         }
         let stream = self.streams.remove(&id).expect("it was just there");
         self.ticks.remove(&(stream.due_ms, id));
-        // For the case that the hub ends it: the stream's task must hear of it.
+        // Notify the stream's task, in case the hub initiated the close.
         stream.outbox.close();
     }
 
-    /// Sends what must not be lost. While the outbox is held it waits, and goes before anything else.
+    /// Sends a response that must not be lost. If the outbox is held, it is buffered and later sent first.
     pub(super) fn answer(&mut self, id: StreamId, frame: Frame) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         match &mut stream.flow {
@@ -375,7 +376,7 @@ impl Hub {
         }
     }
 
-    /// The outbox was full: nothing more goes to this stream until it has drained.
+    /// Pauses a stream with a full outbox until it has drained.
     pub(super) fn hold(&mut self, id: StreamId, back: VecDeque<Frame>) {
         let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
         if !stream.is_free() {
@@ -390,7 +391,7 @@ impl Hub {
         }
     }
 
-    /// The stream took everything: first what waited, then its lagging watchers are served again.
+    /// Resumes a drained stream: first its buffered responses, then its lagging watchers.
     fn drained(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.outbox.release();

@@ -1,4 +1,4 @@
-//! The one ordered, bounded way into the hub.
+//! The hub's ordered, bounded input queue.
 
 use std::{
     collections::VecDeque,
@@ -17,10 +17,10 @@ use crate::{
     types::Revision,
 };
 
-/// What a change costs beside its bytes: two key-values of six fields each.
+/// Memory overhead of a change: two key-values of six fields each.
 const CHANGE_OVERHEAD: usize = size_of::<Change>();
 
-/// One thing that reached the hub, in the order of arrival.
+/// An item in the inbox.
 #[derive(Debug)]
 pub(super) enum Arrival {
     Changes {
@@ -28,18 +28,18 @@ pub(super) enum Arrival {
         changes: std::sync::Arc<[Change]>,
         bytes: usize,
     },
-    /// Revisions up to `to` happened, and their changes are to be read from the store.
+    /// The changes of revisions up to `to` must be read from the store.
     Missed {
         to: Revision,
     },
     Input(Input),
 }
 
-/// The one ordered, bounded way into the hub: publishing and subscribing cannot race, because they stand in one queue.
+/// The hub's only input. Publishing and subscribing share one queue, so they cannot race.
 ///
-/// Bounds: `max_inputs` requests of streams (then [`Inbox::send`] refuses), `max_publish_bytes` of changes (then only
-/// the revision is kept, and the hub reads the changes from the store when someone wants them). `Drained` and `Close`
-/// are always let in: a stream has at most one of each under way, so streams bound them.
+/// Beyond `max_inputs` stream requests, [`Inbox::send`] fails. Beyond `max_publish_bytes` of changes, only the revision
+/// is kept, and the hub reads the changes from the store if needed. `Drained` and `Close` are always accepted, because
+/// a stream has at most one of each pending.
 #[derive(Debug)]
 pub struct Inbox {
     max_inputs: usize,
@@ -54,9 +54,9 @@ struct Inner {
     queue: VecDeque<Arrival>,
     inputs: usize,
     publish_bytes: usize,
-    /// Nobody watches: revisions are noted, their changes are dropped, and the hub sleeps on.
+    /// There are no watchers: only revisions are recorded, and the hub is not woken.
     idle: bool,
-    /// Something came in that the hub must look at.
+    /// The hub has input to process.
     pending: bool,
     waiting: bool,
     stopped: bool,
@@ -83,12 +83,13 @@ impl Inbox {
         }
     }
 
-    /// A number for a new stream, never given before.
+    /// Returns a unique ID for a new stream.
     pub fn next_stream(&self) -> StreamId {
         StreamId(self.streams.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// From apply, in order of revisions. Never blocks: over the bound it notes the missed revision instead.
+    /// Queues a revision's changes. Apply calls this in revision order. Never blocks: if the queue is full, only the
+    /// revision is recorded.
     pub fn publish(&self, revision: Revision, changes: Published) {
         let mut inner = self.lock();
         match changes {
@@ -108,14 +109,14 @@ impl Inbox {
         }
     }
 
-    /// Whether changes are to be kept. If not, only revisions need be published, and whoever comes meanwhile finds a hub
-    /// that reads what it missed.
+    /// Returns whether changes are needed. If not, publishing revisions suffices, and the hub reads missed changes for
+    /// any new watcher.
     #[must_use]
     pub fn is_watched(&self) -> bool {
         !self.lock().idle
     }
 
-    /// From a stream. False: the hub is `max_inputs` behind, and the stream must be ended.
+    /// Queues a stream's input. Returns false if `max_inputs` are pending; the stream must then be closed.
     #[must_use]
     pub fn send(&self, input: Input) -> bool {
         let mut inner = self.lock();
@@ -135,7 +136,7 @@ impl Inbox {
         true
     }
 
-    /// Blocks until something arrived, `stop` was called, or the time is over. True while not stopped.
+    /// Blocks until input arrives, `stop` is called or the timeout expires. Returns false once stopped.
     pub fn wait(&self, timeout: Duration) -> bool {
         let until = Instant::now() + timeout;
         let mut inner = self.lock();
@@ -151,14 +152,14 @@ impl Inbox {
         !inner.stopped
     }
 
-    /// Ends all waiting, now and later.
+    /// Makes current and future calls to `wait` return false.
     pub fn stop(&self) {
         let mut inner = self.lock();
         inner.stopped = true;
         self.notify(inner);
     }
 
-    /// Moves at most `max` arrivals into `into`. True: there are more.
+    /// Moves at most `max` arrivals into `into`. Returns true if more remain.
     pub(super) fn take(&self, max: usize, into: &mut Vec<Arrival>) -> bool {
         assert!(into.is_empty(), "what was taken before must have been dealt with");
         let mut inner = self.lock();
@@ -177,10 +178,10 @@ impl Inbox {
         inner.pending
     }
 
-    /// From the hub, which has no watcher: changes need not be kept until one comes.
+    /// Stops keeping changes until a watcher is created. The hub calls this when it has none.
     pub(super) fn set_idle(&self) {
         let mut inner = self.lock();
-        // A request to watch may already stand in the queue.
+        // The queue may already hold a create request.
         inner.idle = inner.queue.is_empty();
     }
 
@@ -193,14 +194,14 @@ impl Inbox {
         }
     }
 
-    /// A panic elsewhere cannot leave the queue half changed: each change is complete before anything can panic.
+    /// Ignores poisoning: nothing panics in the middle of an update.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Inner {
-    /// Only one note stands between two other arrivals, so notes are bounded as those are.
+    /// Records a missed revision. Consecutive misses are merged, so the other arrivals bound their number.
     fn miss(&mut self, revision: Revision) {
         if let Some(Arrival::Missed { to }) = self.queue.back_mut() {
             *to = revision;
@@ -210,7 +211,7 @@ impl Inner {
     }
 }
 
-/// Bytes that a change keeps in memory, about.
+/// Returns a change's approximate size in memory.
 pub(super) fn cost(change: &Change) -> usize {
     let prev = change.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
     CHANGE_OVERHEAD + change.kv.key.len() + change.kv.value.len() + prev

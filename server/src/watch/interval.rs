@@ -1,8 +1,9 @@
-//! Which of many key ranges hold a key: a treap ordered by range, in which each node knows the furthest end below it.
+//! An interval tree that finds the ranges containing a key. It is a treap ordered by range, in which each node tracks
+//! its subtree's furthest end.
 //!
-//! A query takes O(log n + answers) however the ranges overlap; a map of segments would take O(n²) memory for ranges
-//! that nest, and clients choose the ranges. Priorities come from a counter, so two members that were asked the same
-//! build the same tree; expected depth is O(log n).
+//! A query takes O(log n + matches) regardless of overlap. A segment map would need O(n²) memory for nested ranges,
+//! which clients control. Priorities derive from a counter, so the same requests build the same tree. The expected
+//! depth is O(log n).
 
 use std::cmp::Ordering;
 
@@ -37,7 +38,7 @@ fn cmp_end(a: Option<&[u8]>, b: Option<&[u8]>) -> Ordering {
     }
 }
 
-/// Place of a node in the arena; `NIL` is no node. 2^32 - 1 ranges are far above the bound on watchers.
+/// A node's arena index, or `NIL`. The watcher limit is far below 2^32 - 1.
 type Place = u32;
 const NIL: Place = u32::MAX;
 
@@ -109,12 +110,12 @@ impl<T> IntervalMap<T> {
             return;
         }
         let node = self.node(at);
-        // Everything below ends at or before the key.
+        // All ranges in this subtree end at or before the key.
         if !ends_after(&self.node(node.furthest).interval, key) {
             return;
         }
         self.stab_at(node.left, key, visit);
-        // All on the right start later still.
+        // Ranges in the right subtree also start after the key.
         if node.interval.from.as_ref() > key {
             return;
         }
@@ -124,7 +125,7 @@ impl<T> IntervalMap<T> {
         self.stab_at(node.right, key, visit);
     }
 
-    /// Splits the tree at `at` into what is below `interval` and the rest.
+    /// Splits the tree at `at` into the ranges less than `interval` and the rest.
     fn split(&mut self, at: Place, interval: &Interval) -> (Place, Place) {
         if at == NIL {
             return (NIL, NIL);
@@ -142,7 +143,7 @@ impl<T> IntervalMap<T> {
         }
     }
 
-    /// Joins two trees of which all of `left` is below all of `right`.
+    /// Merges two trees. All of `left` must sort before all of `right`.
     fn merge(&mut self, left: Place, right: Place) -> Place {
         if left == NIL {
             return right;
@@ -163,7 +164,7 @@ impl<T> IntervalMap<T> {
         }
     }
 
-    /// Takes the node of `interval` out of the tree at `at`: the new tree, and where the node is.
+    /// Unlinks `interval` from the tree at `at`. Returns the new root and the unlinked node.
     fn cut(&mut self, at: Place, interval: &Interval) -> (Place, Option<Place>) {
         if at == NIL {
             return (NIL, None);
@@ -186,7 +187,7 @@ impl<T> IntervalMap<T> {
         (at, removed)
     }
 
-    /// Works out `furthest` anew from the node and its children.
+    /// Recomputes `furthest` from the node and its children.
     fn refresh(&mut self, at: Place) {
         let node = self.node(at);
         let mut furthest = at;
@@ -225,7 +226,7 @@ fn ends_after(interval: &Interval, key: &[u8]) -> bool {
     interval.to.as_ref().is_none_or(|to| to.as_ref() > key)
 }
 
-/// Spreads counted numbers over 64 bits (the finalizer of SplitMix64).
+/// Mixes a counter into 64 bits (the SplitMix64 finalizer).
 pub(super) fn scatter(n: u64) -> u64 {
     let mut z = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -245,7 +246,7 @@ mod tests {
         (0..len).map(|_| rng.random_range(b'a'..b'e')).collect()
     }
 
-    /// Against a list that is searched from end to end.
+    /// Compares the tree with a linear scan.
     #[test]
     fn stab_finds_what_a_scan_finds() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
@@ -278,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Ranges that come in order make no list: a query of one answer must not walk them all.
+    /// Sorted insertions must not degrade the tree to a list.
     #[test]
     fn ordered_ranges_stay_shallow() {
         let mut map = IntervalMap::default();

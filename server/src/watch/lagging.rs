@@ -1,4 +1,4 @@
-//! Lagging watchers get what they missed, a bounded piece in each step, until no gap is left.
+//! Catches up lagging watchers, one bounded batch per step.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,15 +21,15 @@ use crate::{
     types::{Revision, Sub},
 };
 
-/// Watchers served, or ended, in one step: bounds the time until the next look at what was published. 4,096 frames cost
-/// well below a millisecond.
+/// Watchers served or canceled per step, which bounds the delay of new events. 4,096 frames take well under a
+/// millisecond.
 const WATCHERS_PER_STEP: usize = 4096;
 
-/// Bodies made in one step, as a multiple of the piece that was read: many groups may want the same piece, each its own
-/// part of it. What is left over reads the piece again, from memory in most cases.
+/// Bytes encoded per step, as a multiple of the batch size, because many groups may each need part of one batch. The
+/// remaining groups reread it, usually from memory.
 const PIECES_PER_STEP: usize = 4;
 
-/// How far history can be read at a moment, and how: from a revision on, about so many bytes.
+/// The store's current position, and functions that read its history.
 pub(super) struct Past {
     pub(super) position: Position,
     pub(super) feed: Feed,
@@ -61,11 +61,11 @@ struct Piece {
     end: Revision,
 }
 
-/// Who is served with a piece: for each group and first revision, which watchers.
+/// The watchers served by a batch, by group and first revision.
 type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
 
 impl Hub {
-    /// One piece for the watchers that are furthest behind. Those of streams that are held are not among them.
+    /// Serves one batch to the watchers that lag most, excluding those of held streams.
     pub(super) fn catch_up(&mut self, past: &dyn Fn() -> Past) {
         let now = past();
         assert!(now.position.revision >= self.revision, "apply makes a view known before it publishes");
@@ -84,7 +84,7 @@ impl Hub {
         self.serve(&piece, served);
     }
 
-    /// Whoever needs a revision below the compacted one is told so and ends.
+    /// Cancels watchers that need a compacted revision.
     fn end_compacted(&mut self, compacted: Revision) {
         for _ in 0..WATCHERS_PER_STEP {
             let Some((_, stream, watch_id)) = self.behind.first().filter(|(next, ..)| *next < compacted).copied()
@@ -97,9 +97,9 @@ impl Hub {
         }
     }
 
-    /// None: while the store was read, what was read was compacted away; the next step sees that.
+    /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
     fn read(&self, from: Revision, now: &Past, past: &dyn Fn() -> Past) -> Option<Piece> {
-        // Events of the compacted revision itself are told without what they replaced, and the store knows that.
+        // Read the compacted revision itself from the store, which omits its previous values.
         if from > now.position.compacted
             && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
         {
@@ -107,7 +107,7 @@ impl Hub {
             return Some(Piece { runs, end });
         }
         let chunk = (now.feed)(from, self.options.catch_up_bytes);
-        // A view does not protect history: once a later compaction is known, what was read may have been let go meanwhile.
+        // A view does not protect history, so a later compaction may have dropped data during the read.
         if past().position.compacted > from {
             return None;
         }
@@ -115,7 +115,7 @@ impl Hub {
             Ok(chunk) => chunk,
             Err(error) => panic!("changes from revision {from} on are not compacted and cannot be read: {error}"),
         };
-        // The store may be ahead of what was published here: that comes with its own publish.
+        // The store may be ahead of the hub. Later revisions arrive through `publish`.
         let end = chunk.next.min(self.revision.next());
         let runs = chunk.changes.into_iter().filter(|(revision, _)| *revision < end);
         Some(Piece { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })

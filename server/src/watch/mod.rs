@@ -1,55 +1,56 @@
-//! Who is told what.
+//! Delivers key changes to watchers.
 //!
-//! Every watcher is told every change of its range from its start revision on: in order, none twice, none missing,
-//! whole revisions at a time. A watcher that cannot keep up is told later, never less; it slows neither writers nor
-//! other watchers, and memory stays bounded whatever clients do.
+//! Each watcher receives every change in its range from its start revision, exactly once, in order and in complete
+//! revisions. A slow watcher is delayed but loses nothing, and slows neither writers nor other watchers. Memory is
+//! bounded regardless of client behavior.
 //!
-//! The hub is a plain value. A thread of `node` (or the simulator) steps it; it knows no clock, no task and no socket.
-//! All that concerns it comes through the [`Inbox`], one ordered queue, and all it has to say goes into the [`Outbox`]
-//! of a stream, from which the stream's own task takes [`Frame`]s and writes them to its client.
+//! The hub uses no clock, task or socket; a `node` thread or the simulator steps it. All input comes through the
+//! [`Inbox`], one ordered queue. Output goes to a stream's [`Outbox`], from which the stream's task takes [`Frame`]s
+//! and writes them to its client.
 //!
 //! # Invariants
 //!
-//! - *Synced means told.* A synced watcher was handed everything of its range up to the hub's revision. A watcher is
-//!   synced on creation with start 0, at its start revision, or when catch-up reached the hub's revision; it leaves the
-//!   state the moment a frame does not fit (`Hub::tell_group`). Held by the model test, which knows what each is owed.
-//! - *A lagging watcher has no gap.* `next` is the first revision not told, advances only over a whole piece that was
-//!   accepted, and pieces start at or below it (`Hub::advance`, asserts in `Hub::read` and `Ring::push`; model test).
-//! - *A revision is whole.* All bodies of one response are accepted or none is (`Outbox::offer_events`); only watchers that
-//!   asked for fragments get more than one body.
-//! - *The answer comes first.* `created` is made before the watcher exists, and while anything waits for a held stream
-//!   nothing passes it (`Hub::answer`; the outbox itself refuses while held). Script `held_answers`.
-//! - *Progress passes nothing.* Frames leave in the order in which they are made, and progress is made only for synced
-//!   watchers (`progress`). A watcher that starts in the future gets none. Script `progress`.
-//! - *Nothing is unbounded.* Inbox: a number of requests and of bytes. Outbox: bytes. Answers for a held stream: a
-//!   number, then the stream is closed. Watchers: a number for each stream and for the member. Ring: bytes. One step: a
-//!   number of arrivals, and one piece of history for a number of watchers. All outboxes together: the memory budget. Events that
-//!   do not fit it, and those of a very large revision (`wide`), stay in the store until they are sent ([`StoredEvents`]).
+//! - *A synced watcher is up to date.* All its events up to the hub's revision have been queued. A watcher becomes
+//!   synced when created with start 0, at its start revision, or when it has caught up. It lags as soon as a frame does
+//!   not fit (`Hub::tell_group`; model test).
+//! - *A lagging watcher has no gap.* `next` is its first undelivered revision. Batches start at or below it, and it
+//!   advances only when an entire batch is accepted (`Hub::advance`, assertions in `Hub::read` and `Ring::push`; model
+//!   test).
+//! - *Revisions are atomic.* Either all bodies of a response are accepted or none (`Outbox::offer_events`). Only
+//!   watchers that requested fragments get more than one body.
+//! - *Control responses come first.* `created` is queued before the watcher exists, and nothing overtakes the buffered
+//!   responses of a held stream (`Hub::answer`; a held outbox accepts nothing; script `held_answers`).
+//! - *Progress never overtakes events.* Frames are sent in creation order, and only synced watchers get progress
+//!   (`progress`). A watcher that starts in the future gets none (script `progress`).
+//! - *Everything is bounded*: the inbox by requests and bytes, each outbox and the ring by bytes, and watchers per
+//!   connection and per member. A held stream with too many buffered responses is closed. A step handles limited
+//!   arrivals, and one batch of history for limited watchers. All outboxes share the memory budget. Events that exceed
+//!   it, or belong to a very large revision (`wide`), stay in the store until they are sent ([`StoredEvents`]).
 //!
-//! # Life of a watcher
+//! # Watcher lifecycle
 //!
-//! 1. The api reads a create request, checks who asks, and sends [`Input::Create`]. The hub answers `created` and makes
-//!    the watcher join the group of those who asked for the same: one match and one encoding serve the whole group.
-//! 2. Apply calls [`Inbox::publish`], which never blocks. The hub finds the groups that a change concerns (a hash map for
-//!    single keys, an interval tree for ranges), encodes the response once for each group, and offers it to the outboxes.
-//! 3. A full outbox refuses, and is *held* from then on: its watchers lag as events come for them. When its task has
-//!    taken everything it sends [`Input::Drained`], and the hub goes on with what it had kept back.
-//! 4. Lagging watchers are served from the ring of newest changes or from the store, one piece a step, those furthest
-//!    behind first, all who need the same piece together. At the hub's revision they are synced again.
-//! 5. It ends when its client cancels it, when its stream closes, or when what it needs was compacted.
+//! 1. The API authorizes a create request and sends [`Input::Create`]. The hub responds with `created` and adds the
+//!    watcher to a group of identical requests, which share one match and one encoding.
+//! 2. Apply calls [`Inbox::publish`], which never blocks. The hub finds the matching groups (a hash map for keys, an
+//!    interval tree for ranges), encodes one response per group, and offers it to the outboxes.
+//! 3. A full outbox rejects it and becomes *held*; its watchers lag as their events arrive. Once the stream's task has
+//!    emptied it, the task sends [`Input::Drained`] and the hub resumes.
+//! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, oldest first.
+//!    Watchers that need the same batch share it. They are synced again at the hub's revision.
+//! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
 //!
-//! When the inbox is full of changes it only notes the revision, and all synced watchers lag from there. When nobody
-//! watches, it does the same without waking the hub.
+//! A full inbox records only the revision, and all synced watchers lag from there. With no watchers, it does the same
+//! without waking the hub.
 //!
-//! # Where etcd differs
+//! # Differences from etcd
 //!
-//! Answers, ids, revisions in headers and texts are etcd 3.7's (`server/etcdserver/api/v3rpc/watch.go`,
-//! `server/storage/mvcc/watchable_store.go`), with one difference that only helps: a watcher that compaction has ended
-//! does not keep its stream from being told progress.
+//! Responses, IDs, header revisions and messages match etcd 3.7 (`server/etcdserver/api/v3rpc/watch.go`,
+//! `server/storage/mvcc/watchable_store.go`), except that a watcher canceled by compaction does not block its stream's
+//! progress responses.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Threads and clocks (`node`), permissions and the wire (`api`), what changed (`mvcc`, which also keeps the history).
+//! Threads and clocks (`node`), permissions and the wire protocol (`api`), and changes and history (`mvcc`).
 
 mod stats;
 
@@ -88,11 +89,11 @@ pub use outbox::{Crowd, Frame, Outbox, Taken};
 pub use stats::HubStats;
 pub use stored::{EventCursor, StoredEvents};
 
-/// One Watch stream of one client; numbered by the inbox.
+/// Identifies a client's Watch stream. Assigned by the inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// What a revision changed, as apply hands it over.
+/// A revision's changes, as published by apply.
 #[derive(Clone, Debug)]
 pub enum Published {
     Changes(Arc<[Change]>),
@@ -100,14 +101,14 @@ pub enum Published {
     TooMany,
 }
 
-/// A request to watch, already checked by the api (its raw shape was parsed once).
+/// A watch request that the API has parsed and checked.
 #[derive(Clone, Debug)]
 pub struct Create {
-    /// Chosen by the client; 0: the hub chooses, from 0 upwards in each stream, skipping ids in use.
+    /// The client's chosen ID. If 0, the hub assigns the stream's next unused ID, starting from 0.
     pub watch_id: i64,
-    /// At least one. A change that lies in several is told once.
+    /// At least one range. A change that matches several is delivered once.
     pub ranges: Vec<KeyRange>,
-    /// 0: from the next revision on. Negative: refused by the hub, as etcd does.
+    /// 0 means the next revision. A negative value is rejected, as in etcd.
     pub start: Revision,
     pub progress_notify: bool,
     pub no_put: bool,
@@ -118,7 +119,7 @@ pub struct Create {
     pub keys_only: bool,
 }
 
-/// All that can reach the hub, in one ordered queue.
+/// A message from a stream to the hub.
 #[derive(Clone, Debug)]
 pub enum Input {
     Open {
@@ -129,8 +130,8 @@ pub enum Input {
         stream: StreamId,
         create: Create,
     },
-    /// The api refuses to create a watcher, for example for want of permission: the hub only says so, in its place
-    /// among the answers of the stream (created and canceled, watch id -1).
+    /// The API rejected a create request, for example for lack of permission. The hub sends the rejection in order with
+    /// the stream's other responses (created and canceled, watch ID -1).
     Refuse {
         stream: StreamId,
         reason: String,
@@ -139,11 +140,11 @@ pub enum Input {
         stream: StreamId,
         watch_id: i64,
     },
-    /// A client asks for a progress answer over all watchers of its stream.
+    /// A client requests progress for all watchers of its stream.
     Progress {
         stream: StreamId,
     },
-    /// The stream's task was told [`Taken::AllSendDrained`].
+    /// The stream's task received [`Taken::AllSendDrained`].
     Drained {
         stream: StreamId,
     },

@@ -1,4 +1,4 @@
-//! What the hub has for one stream, until the stream's task takes it.
+//! The queue of responses from the hub to one stream's task.
 
 use std::{
     sync::{
@@ -20,16 +20,16 @@ const CHARGE_STEP_BYTES: usize = 16 << 10;
 /// Tag of `WatchResponse.watch_id`: field 2, a varint.
 const WATCH_ID_TAG: u8 = 0x10;
 
-/// What a frame costs beside its body: the entry in the queue and the prefix that the stream puts before the message.
+/// Overhead per frame: its queue entry and the message prefix.
 const FRAME_OVERHEAD: usize = size_of::<Frame>() + 8;
 
 /// Room for frames that an idle outbox keeps: 48 KiB, and there may be 10,000 streams.
 const FRAMES_KEPT: usize = 1024;
 
-/// One WatchResponse but for its watch id: `body` is the encoded rest, shared between watchers.
+/// A WatchResponse, split into its watch ID and an encoded `body` that watchers share.
 ///
-/// Fields of a protobuf message may come in any order, so the stream writes field 2 (unless the id is 0, which proto3
-/// leaves out) and then the body: [`Frame::write`] does it.
+/// Protobuf fields may be in any order, so [`Frame::write`] writes field 2 (omitted if 0, as in proto3) and then the
+/// body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub watch_id: i64,
@@ -57,7 +57,7 @@ impl Frame {
         into.put_slice(&self.body);
     }
 
-    /// Writes what comes before `body`, for a stream that sends a long body without copying it.
+    /// Writes only the watch ID, so that a stream can send a large body without copying it.
     pub fn write_id(&self, into: &mut impl BufMut) {
         if self.watch_id != 0 {
             into.put_u8(WATCH_ID_TAG);
@@ -66,7 +66,7 @@ impl Frame {
     }
 }
 
-/// The watchers of one connection, over all its streams: the hub counts them.
+/// The number of watchers across all streams of a connection, maintained by the hub.
 #[derive(Clone, Debug, Default)]
 pub struct Crowd(Arc<AtomicUsize>);
 
@@ -84,22 +84,22 @@ impl Crowd {
     }
 }
 
-/// How a take ended.
+/// The outbox's state after all its frames were taken.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// Everything there was; perhaps nothing.
+    /// No action is needed. There may have been no frames.
     All,
-    /// Everything there was, and the hub keeps more back: answer with [`super::Input::Drained`].
+    /// The hub is holding more back. Respond with [`super::Input::Drained`].
     AllSendDrained,
-    /// Everything there was, and no more will come: the client asked on and on without taking the answers. End the stream.
+    /// No more frames will come, because the client kept sending requests without reading responses. End the stream.
     Closed,
 }
 
 /// A queue of frames, bounded in bytes.
 ///
-/// It is *held* from the moment something did not fit until the hub lets go of it, and takes nothing meanwhile: what
-/// was refused must come before what follows, and only the hub knows what it refused.
+/// Once a frame does not fit, the outbox is *held* and accepts nothing until the hub releases it. This preserves order,
+/// because only the hub knows which frames were rejected.
 #[derive(Debug)]
 pub struct Outbox {
     max_bytes: usize,
@@ -154,9 +154,9 @@ struct Inner {
     hold: Hold,
     closed: bool,
     waker: Option<Waker>,
-    /// The hold is over and the stream does not know yet; the next take ends at once, even without frames.
+    /// The hold has just ended, so the next take returns immediately, even without frames.
     released: bool,
-    /// The hub owes a wake and will give it at the end of its step.
+    /// The hub will wake the task at the end of its step.
     wake_owed: bool,
 }
 
@@ -164,9 +164,9 @@ struct Inner {
 enum Hold {
     #[default]
     Free,
-    /// Something did not fit; the stream does not know yet.
+    /// A frame did not fit, and the stream has not been notified yet.
     Held,
-    /// As `Held`, and a take has told the stream, which answers once.
+    /// Like `Held`, but a take has notified the stream, which responds once.
     HeldAndTold,
 }
 
@@ -198,7 +198,7 @@ impl Outbox {
         &self.crowd
     }
 
-    /// Queues one frame and wakes the stream's task. False: full, nothing was queued.
+    /// Queues a frame and wakes the stream's task. Returns false if the outbox is full.
     #[must_use]
     pub fn push(&self, frame: Frame) -> bool {
         let accepted = self.offer(frame).served > 0;
@@ -206,8 +206,8 @@ impl Outbox {
         accepted
     }
 
-    /// Takes all frames (appended to `into`). Pending while there are none; the task is woken when there are. Without
-    /// frames it ends once when a hold is over, so that the task looks at `is_held` again.
+    /// Appends all frames to `into`, or returns `Pending` until there are some. Also returns once when a hold ends, so
+    /// that the task rechecks `is_held`.
     pub fn poll_take(&self, cx: &mut Context<'_>, into: &mut Vec<Frame>) -> Poll<Taken> {
         let mut inner = self.lock();
         // The stream has sent the frames of its previous take.
@@ -223,7 +223,7 @@ impl Outbox {
         }
         if into.is_empty() {
             std::mem::swap(into, &mut inner.frames);
-            // The two lists take turns; what a burst made large goes with it.
+            // The two vectors alternate. Free one that a burst has enlarged.
             if inner.frames.capacity() > FRAMES_KEPT {
                 inner.frames = Vec::new();
             }
@@ -242,8 +242,8 @@ impl Outbox {
         })
     }
 
-    /// True while the hub keeps something back for this stream: then its task should read no further requests, so that
-    /// a client that does not read is slowed by flow control and not cut off.
+    /// Returns whether the hub is holding data back. The task should then stop reading requests, so that a slow client
+    /// is throttled by flow control instead of disconnected.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.lock().hold != Hold::Free
@@ -279,8 +279,8 @@ impl Outbox {
         inner.offered(served)
     }
 
-    /// Lets frames in again. The caller has kept what was refused, offers that first, and wakes the task, which may have
-    /// stopped reading requests.
+    /// Accepts frames again. The caller must offer the rejected frames first, and wake the task, which may have stopped
+    /// reading requests.
     pub fn release(&self) {
         let mut inner = self.lock();
         inner.hold = Hold::Free;
@@ -298,14 +298,14 @@ impl Outbox {
         let mut inner = self.lock();
         inner.wake_owed = false;
         let waker = inner.waker.take();
-        // A waker may run code of the runtime: not under our lock.
+        // Release the lock first, because a waker may run runtime code.
         drop(inner);
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
-    /// A panic elsewhere cannot leave the queue half changed: each change is complete before anything can panic.
+    /// Ignores poisoning: nothing panics in the middle of an update.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,7 @@
-//! Progress: an empty answer that says "you were told everything up to this revision".
+//! Progress notifications: empty responses that confirm delivery of all events up to a revision.
 //!
-//! Frames of a stream leave in the order in which the hub makes them, and a synced watcher was handed everything up to
-//! the hub's revision, so a progress frame made now cannot pass an event that it speaks for.
+//! A stream's frames are sent in creation order, and a synced watcher's events are queued up to the hub's revision. A
+//! progress frame therefore cannot overtake an event that it covers.
 
 use super::{
     Frame, StreamId,
@@ -14,22 +14,22 @@ use crate::mutants::{self, Mutant};
 /// etcd's `minWatchProgressInterval`.
 const MIN_INTERVAL_MS: u64 = 100;
 
-/// Streams that are due and looked after in one step.
+/// Maximum due streams handled per step.
 const TICKS_PER_STEP: usize = 256;
 
-/// `WatchResponse.watch_id` of an answer that speaks for all watchers of its stream.
+/// The watch ID of a response that applies to all watchers of a stream.
 const ALL_WATCHERS: i64 = -1;
 
-/// The interval and up to a tenth of it, so that streams that were opened together are not due together. The stream's
-/// number spreads them: the core has no randomness.
+/// Returns the interval plus up to 10% jitter, so that streams opened together are not due together. The jitter derives
+/// from the stream ID, because the core has no randomness.
 pub(super) fn period_ms(interval_ms: u64, stream: StreamId) -> u64 {
     let interval_ms = interval_ms.max(MIN_INTERVAL_MS);
     interval_ms + scatter(stream.0) % (interval_ms / 10)
 }
 
 impl Hub {
-    /// A client asks how far all watchers of its stream are. Unless all are synced the question is dropped, as etcd
-    /// does: clients ask again.
+    /// Handles a progress request. As in etcd, it is dropped unless all the stream's watchers are synced; clients
+    /// retry.
     pub(super) fn progress_all(&mut self, id: StreamId) {
         if !self.streams.get(&id).is_some_and(Stream::all_synced) && !mutants::is(Mutant::ProgressAhead) {
             return;
@@ -37,8 +37,8 @@ impl Hub {
         self.answer(id, Frame::new(ALL_WATCHERS, self.encoder.progress(self.revision)));
     }
 
-    /// Tells progress to the synced watchers that asked for it and were told nothing since the last time. True: more
-    /// streams are due.
+    /// Sends progress to synced watchers that requested it and had no events since the last tick. Returns true if more
+    /// streams may be due.
     pub(super) fn tick(&mut self, now_ms: u64) -> bool {
         for _ in 0..TICKS_PER_STEP {
             let Some((due_ms, id)) = self.ticks.first().filter(|(due_ms, _)| *due_ms <= now_ms).copied() else {
@@ -70,7 +70,7 @@ impl Hub {
         }
         let body = self.encoder.progress(self.revision);
         for watch_id in quiet {
-            // To a stream that does not take what it has, progress comes with the next tick.
+            // A held stream gets progress at the next tick.
             if !self.streams.get(&id).is_some_and(Stream::is_free) {
                 return;
             }

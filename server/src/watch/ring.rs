@@ -38,7 +38,8 @@ impl Ring {
         self.bytes = 0;
     }
 
-    /// Whole revisions from `from` on: about `max_bytes`, but at least one. None: the ring does not reach back so far.
+    /// Returns about `max_bytes` of complete revisions starting at `from`, and at least one. Returns `None` if `from`
+    /// is not in the ring.
     pub(super) fn since(&self, from: Revision, max_bytes: usize) -> Option<Vec<Run>> {
         let (first, ..) = self.runs.front()?;
         let skip = usize::try_from(from.0 - first.0).ok()?;

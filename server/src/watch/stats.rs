@@ -1,9 +1,8 @@
-//! What the metrics endpoint shows of the hub.
+//! The hub's metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts that other threads may read at any time. They are written by the hub alone, one by one: a reader may see a
-/// step half done.
+/// Counters that any thread may read. Only the hub writes them, individually, so a reader may see a partial step.
 #[derive(Debug, Default)]
 pub struct HubStats {
     streams: AtomicU64,
@@ -25,7 +24,7 @@ impl HubStats {
         self.watchers.load(Ordering::Relaxed)
     }
 
-    /// Watchers that have not been told everything up to the newest revision.
+    /// Watchers that have not reached the latest revision.
     pub fn lagging(&self) -> u64 {
         self.lagging.load(Ordering::Relaxed)
     }
@@ -40,7 +39,7 @@ impl HubStats {
         self.compacted.load(Ordering::Relaxed)
     }
 
-    /// Pieces of history read for lagging watchers since the start, from the store or from memory.
+    /// Total batches of history read for lagging watchers, from the store or memory.
     pub fn catch_up_chunks(&self) -> u64 {
         self.catch_up_chunks.load(Ordering::Relaxed)
     }

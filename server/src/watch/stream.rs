@@ -11,21 +11,21 @@ use crate::types::Revision;
 /// A watcher is in exactly one of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Watcher {
-    /// Was handed everything of its range up to the hub's revision. Its `told` flag stands in its group.
+    /// All events up to the hub's revision were queued. Its group holds its `told` flag.
     Synced { group: GroupId },
-    /// Was handed everything of its range below `next`, which is at most the hub's revision.
+    /// All events below `next` were queued. `next` is at most the hub's revision.
     Lagging { group: GroupId, next: Revision, told: bool },
     /// Starts at a revision above the hub's: until then it gets neither events nor progress.
     Future { group: GroupId, start: Revision },
-    /// Ended by compaction. Its id stays taken until the client cancels it, and that is acknowledged, as etcd does.
+    /// Canceled by compaction. As in etcd, the ID stays reserved until the client cancels it, which is acknowledged.
     Ended,
 }
 
-/// Whether the outbox takes what the hub has.
+/// Whether the outbox accepts frames.
 #[derive(Debug)]
 pub(super) enum Flow {
     Free,
-    /// The outbox was full. Answers wait here and go first; events are not kept: their watchers lag.
+    /// The outbox is full. Control responses wait here and are sent first. Events are not buffered; their watchers lag.
     Held {
         back: VecDeque<Frame>,
     },
@@ -40,7 +40,7 @@ pub(super) struct Stream {
     pub(super) lagging: BTreeSet<i64>,
     /// How many of `watchers` start in the future.
     pub(super) future: usize,
-    /// Those of `watchers` that asked for progress at intervals.
+    /// The watchers that requested periodic progress.
     pub(super) notify: BTreeSet<i64>,
     /// When progress is due next, and how often. Both in ms.
     pub(super) due_ms: u64,
@@ -67,7 +67,7 @@ impl Stream {
         matches!(self.flow, Flow::Free)
     }
 
-    /// The id that a new watcher gets; None: the client chose one that is taken. 0 asks for the next free one.
+    /// Returns a new watcher's ID, or `None` if the requested one is in use. 0 selects the next free ID.
     pub(super) fn choose_id(&mut self, asked: i64) -> Option<i64> {
         if asked != 0 {
             return (!self.watchers.contains_key(&asked)).then_some(asked);
@@ -80,8 +80,8 @@ impl Stream {
         Some(id)
     }
 
-    /// True if there is a watcher and each one is synced, so that progress can be told for the stream as a whole.
-    /// One that compaction has ended holds nothing back.
+    /// Returns whether the stream has watchers and all are synced, which allows stream-wide progress. Watchers canceled
+    /// by compaction are ignored.
     pub(super) fn all_synced(&self) -> bool {
         self.lagging.is_empty()
             && self.future == 0

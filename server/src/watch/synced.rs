@@ -1,4 +1,4 @@
-//! What is published reaches the synced watchers at once.
+//! Delivers published changes to synced watchers immediately.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl Hub {
-    /// The next revision with its changes.
+    /// Delivers the next revision's changes.
     pub(super) fn publish(&mut self, revision: Revision, changes: Arc<[Change]>, bytes: usize) {
         if revision != self.revision.next() {
             return self.miss(revision);
@@ -33,8 +33,8 @@ impl Hub {
         self.ring.push(revision, changes, bytes);
     }
 
-    /// Revisions up to `to` happened, but their changes did not come along: whoever was synced reads them from the store.
-    /// What the hub already knows changes nothing.
+    /// Advances to `to` without its changes, so synced watchers must read them from the store. Does nothing if the hub
+    /// has already reached `to`.
     pub(super) fn miss(&mut self, to: Revision) {
         if to <= self.revision {
             return;
@@ -52,7 +52,7 @@ impl Hub {
         }
     }
 
-    /// Takes a watcher whose start has come from the list of those that wait for it.
+    /// Removes and returns a future watcher whose start revision has been reached.
     fn take_started(&mut self) -> Option<(Revision, StreamId, i64)> {
         let first = self.future.first().filter(|(start, ..)| *start <= self.revision)?;
         let (start, stream, watch_id) = *first;
@@ -75,11 +75,11 @@ impl Hub {
         }
     }
 
-    /// Hands the changes of the hub's revision to all synced watchers whom they concern.
+    /// Delivers the current revision's changes to all matching synced watchers.
     fn tell(&mut self, changes: &[Change]) {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
-        // Most revisions make one change, and then all groups of a shape are told the same.
+        // Most revisions have one change, so groups of the same shape can share a response.
         let mut whole: Vec<(Shape, Response)> = Vec::new();
         for &id in &touched {
             let group = self.groups.group(id);

@@ -1,4 +1,4 @@
-//! Tests of the room as a whole: scripts, a model, and what the bytes say.
+//! Tests of the whole module: scripts, a model and the wire format.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! The audit log's reading of messages.
+//! Fuzzes the audit log's request decoding.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -8,7 +8,7 @@ use super::{
     what::{What, only_looks},
 };
 
-/// Whatever is in a message, the line about it can be read.
+/// Asserts that any request yields valid JSON.
 pub(crate) fn line(method: Method, message: Bytes) {
     let _ = only_looks(method, &message);
     let line = format!("[{}]", What::of_message(method, message).items);

@@ -1,4 +1,4 @@
-//! The way of a line: past the rate of its kind into a bounded queue, and out of it by a thread of its own.
+//! Rate-limits audit lines and passes them through a bounded queue to a writer thread.
 
 use std::{
     io,
@@ -18,16 +18,16 @@ use crate::{
     metrics::{Audited, Missing},
 };
 
-/// Lines that wait to be written: some seconds of the usual rate, for a disk that stalls.
+/// Queue capacity in lines: a few seconds at the usual rate, to ride out a disk stall.
 const QUEUE: usize = 8192;
 
-/// Bytes in them, for there are long ones.
+/// Queue capacity in bytes, because lines can be long.
 const QUEUE_BYTES: usize = 8 << 20;
 
-/// How often the log says at most how much is missing in it.
+/// Minimum interval between reports of dropped lines.
 const TELL: Duration = Duration::from_secs(1);
 
-/// Each kind has a rate of its own: who floods the log with one hides no other.
+/// The kind of a line. Each kind has its own rate limit, so a flood of one cannot hide another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sort {
     Change,
@@ -45,21 +45,21 @@ impl Sort {
     }
 }
 
-/// The audit log of a member. What was sent is written when it is dropped.
+/// A member's audit log. Dropping it flushes the queue.
 pub struct Audit {
     looks: bool,
-    /// Lines a second of each kind.
+    /// Maximum lines per second for each kind.
     rate: Option<u64>,
     began: Instant,
     sent: [Second; 3],
-    /// Nothing while it is dropped.
+    /// `None` only during drop.
     queue: Option<Sender<String>>,
     waiting_bytes: Arc<AtomicUsize>,
     counts: Arc<Audited>,
     writer: Option<JoinHandle<()>>,
 }
 
-/// What was counted in the present second. At its turn two threads may count a few too many; it is no safeguard.
+/// An approximate counter for the current second. Threads can race when the second changes.
 #[derive(Debug, Default)]
 struct Second {
     number: AtomicU64,
@@ -67,10 +67,10 @@ struct Second {
 }
 
 impl Audit {
-    /// `write` gets whole lines, each in one call.
+    /// Starts the writer thread, which calls `write` once per line.
     ///
     /// # Errors
-    /// If the thread cannot be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(
         config: &AuditConfig,
         counts: Arc<Audited>,
@@ -93,7 +93,7 @@ impl Audit {
         })
     }
 
-    /// Whether a line of this kind is wanted, and there were not too many of them.
+    /// Returns whether lines of this kind are enabled and within their rate limit.
     pub(super) fn takes(&self, sort: Sort) -> bool {
         if sort == Sort::Look && !self.looks {
             return false;
@@ -105,7 +105,7 @@ impl Audit {
         takes
     }
 
-    /// Never waits.
+    /// Queues a line without blocking.
     pub(super) fn send(&self, line: String) {
         let bytes = line.len();
         let fits = self.waiting_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
@@ -120,14 +120,14 @@ impl Drop for Audit {
     fn drop(&mut self) {
         self.queue = None;
         if let Some(writer) = self.writer.take() {
-            // A writer that panicked has said so.
+            // A panic in the writer has already been reported.
             let _ = writer.join();
         }
     }
 }
 
 impl Second {
-    /// How many there were in this second, with this one.
+    /// Increments and returns the count for the second `now`.
     fn count(&self, now: u64) -> u64 {
         if self.number.swap(now, Relaxed) != now {
             self.count.store(0, Relaxed);
@@ -139,7 +139,7 @@ impl Second {
 struct Writer<W> {
     write: W,
     counts: Arc<Audited>,
-    /// What the log says is missing, in the order of [`Missing::ALL`].
+    /// The drop counts reported so far, in the order of [`Missing::ALL`].
     told: [u64; Missing::ALL.len()],
     failing: bool,
 }
@@ -165,7 +165,7 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         }
     }
 
-    /// Says what is missing since it was last said.
+    /// Logs how many lines were dropped since the last report.
     fn tell(&mut self) {
         let missing = self.counts.read_missing();
         if missing == self.told {
@@ -181,7 +181,7 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
 
     fn write(&mut self, line: &str) -> bool {
         let written = (self.write)(line.as_bytes());
-        // Said when it begins, not for each line.
+        // Log only the first of consecutive failures.
         if let Err(error) = &written
             && !self.failing
         {
@@ -206,7 +206,7 @@ mod tests {
         AuditConfig { output: LogOutput::Stdout, rotation: Rotation::default(), reads: false, rate }
     }
 
-    /// An output that stands still holds nobody up; when it goes on, the log says what is missing.
+    /// A stalled output blocks no caller, and dropped lines are reported when it resumes.
     #[test]
     fn nobody_waits_for_the_output() {
         let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
@@ -217,7 +217,7 @@ mod tests {
             Ok(())
         };
         let audit = Audit::start(&config(None), Arc::clone(&counts), write).expect("started");
-        // One may be in the writer's hands.
+        // The writer may already have taken one line.
         for _ in 0..QUEUE + 10 {
             audit.send("x\n".to_owned());
         }
@@ -232,12 +232,12 @@ mod tests {
         assert!(written.contains(&format!("\"missing\":{{\"queue\":{}}}}}\n", missing + 1)), "it says nothing of it");
     }
 
-    /// Each kind has its rate, and what only looks is not wanted here.
+    /// Each kind has its own rate limit, and reads are disabled in this configuration.
     #[test]
     fn too_many_of_a_kind() {
         let counts = Arc::new(Audited::default());
         let audit = Audit::start(&config(Some(3)), Arc::clone(&counts), |_| Ok(())).expect("started");
-        // A second may turn meanwhile: then there are as many again.
+        // If the second changes during the loop, twice as many are accepted.
         let taken = |sort| (0..100).filter(|_| audit.takes(sort)).count();
         assert!(matches!(taken(Sort::Refusal), 3 | 6));
         assert!(matches!(taken(Sort::Change), 3 | 6));

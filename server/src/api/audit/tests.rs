@@ -1,4 +1,4 @@
-//! The format: a line that changes here changes for everybody who reads the log.
+//! Pins the line format, on which consumers of the log depend.
 
 use conclave_proto::etcdserverpb::request_op::Request as Op;
 use conclave_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -51,7 +51,7 @@ fn golden() {
     );
 }
 
-/// However much is asked for, a line stays short and says how much it leaves out.
+/// A line's length is bounded, and it counts the omitted operations.
 #[test]
 fn a_long_transaction_is_cut() {
     let get = |n: usize| op(Op::RequestRange(RangeRequest { key: vec![b'k'; n].into(), ..Default::default() }));

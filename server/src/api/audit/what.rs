@@ -1,4 +1,4 @@
-//! What a call asks for, as the audit log writes it: names of things, and nothing that is in them.
+//! Describes requests for the audit log, using names but never values.
 
 use std::fmt::{self, Write};
 
@@ -13,17 +13,17 @@ use conclave_proto::{
 use super::super::{Method, frame, status::Status};
 use crate::state::{self, Request};
 
-/// Of a key or a name this much is written, and behind that how long it is. etcd's clients use some hundred bytes.
+/// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
 const MOST_OF_A_NAME: usize = 1024;
 
-/// Past so many bytes the rest of a transaction is only counted. A hundred operations on usual keys are half of it.
+/// Beyond this many bytes, further operations are only counted. A hundred typical operations use half of it.
 const MOST_OF_A_LINE: usize = 16 * 1024;
 
-/// The JSON objects for what is asked for, between commas.
+/// A request's operations, as comma-separated JSON objects.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct What {
     pub(super) items: String,
-    /// Things that are not among them.
+    /// The number of omitted operations.
     pub(super) more: usize,
 }
 
@@ -33,7 +33,7 @@ enum Value {
     Name(Bytes),
     Text(String),
     Texts(Vec<String>),
-    /// As etcd's tools print leases and members.
+    /// Printed in hexadecimal, as etcd's tools print lease and member IDs.
     Id(u64),
     Lease(i64),
     Number(i64),
@@ -42,8 +42,8 @@ enum Value {
 
 type Fields = Vec<(&'static str, Value)>;
 
-/// Bytes as the log has them: printable ASCII as it is but for `"`, `\` and `%`, and `%` with two digits for any other, so
-/// that nothing is lost and nothing needs JSON's own escapes.
+/// Percent-encodes `"`, `\`, `%` and all bytes outside printable ASCII. The result is lossless and needs no JSON
+/// escaping.
 pub(super) struct Escaped<'a>(pub(super) &'a [u8]);
 
 impl fmt::Display for Escaped<'_> {
@@ -59,8 +59,7 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// Whether a call of this method changes nothing, and is no administrator's alone. Of a method that is not named here the
-/// log tells always.
+/// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
 pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Txn => frame::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
@@ -101,7 +100,7 @@ pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
     }
 }
 
-/// Reads a message and names some of its fields: `"name in the log" Kind field`.
+/// Decodes a request and selects fields, each given as `"name in the log" Kind field`.
 macro_rules! named {
     ($message:expr, $type:path, $($name:literal $kind:ident $field:ident),*) => {{
         let r: $type = frame::decode($message)?;
@@ -109,7 +108,7 @@ macro_rules! named {
     }};
 }
 
-/// What a unary call names, where it is not keys.
+/// Returns the logged fields of a unary call other than a key-value request.
 fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
     Ok(match method {
         Method::Compact => named!(m, pb::CompactionRequest, "revision" Number revision),
@@ -158,7 +157,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::Proclaim => leading(frame::decode::<ProclaimRequest>(m)?.leader),
         Method::Leader => named!(m, LeaderRequest, "name" Name name),
         Method::Resign => leading(frame::decode::<ResignRequest>(m)?.leader),
-        // Those that concern the whole member, or the whole cluster.
+        // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })
 }
@@ -175,7 +174,7 @@ fn leading(leader: Option<LeaderKey>) -> Fields {
 }
 
 impl What {
-    /// What cannot be read was refused as such, and names nothing.
+    /// Describes an encoded request. An undecodable request was rejected, and yields no items.
     pub(super) fn of_message(method: Method, message: Bytes) -> Self {
         Self::read(method, message).unwrap_or_default()
     }
@@ -197,7 +196,7 @@ impl What {
         })
     }
 
-    /// What the door is asked for.
+    /// Describes an authorization request.
     pub(super) fn of(request: &Request<'_>) -> Self {
         let mut what = Self::default();
         match *request {
@@ -214,7 +213,8 @@ impl What {
         what
     }
 
-    /// Compares, then both branches, because rights are asked for both; `branch` is the way from the outermost one.
+    /// Adds the compares and both branches, because both are authorized. `branch` is the path from the outermost
+    /// transaction.
     fn txn(&mut self, r: &pb::TxnRequest, branch: &str) {
         for compare in &r.compare {
             self.keys("compare", branch, &compare.key, &compare.range_end);

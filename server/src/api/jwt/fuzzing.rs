@@ -1,4 +1,4 @@
-//! Tokens that anybody may show, and keys as files have them.
+//! Fuzzes token verification and key parsing.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::{
 const PRIVATE: [&str; 3] = ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY"];
 const PUBLIC: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
 
-/// The first byte says what the rest is.
+/// The first byte selects how the rest is interpreted.
 pub(crate) fn tokens(input: &[u8]) {
     let Some((&what, rest)) = input.split_first() else { return };
     let keys = Keys::new(Method::Hs256, Some(b"a secret"), None).expect("any secret is a key");
@@ -23,7 +23,7 @@ pub(crate) fn tokens(input: &[u8]) {
     match usize::from(what) {
         0 => assert!(jwt.verify(rest).is_none(), "nobody guesses a signature"),
         1 => {
-            // Header and claims, as somebody signed them who has the secret.
+            // An arbitrary header and claims with a valid signature.
             let mut parts = rest.splitn(2, |byte| *byte == b'\n').map(|part| BASE64.encode(part));
             let signed = format!("{}.{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
             let signature = jwt.keys.sign(signed.as_bytes()).expect("it has the secret");

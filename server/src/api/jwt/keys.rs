@@ -1,4 +1,4 @@
-//! The methods by which tokens are signed, and the keys for each: all that etcd has.
+//! All of etcd's JWT signing methods, and their keys.
 
 use std::{fs, path::Path};
 
@@ -16,11 +16,11 @@ use ring::{
 
 use crate::{config::JwtConfig, tls::der};
 
-/// etcd's texts, which say it well enough.
+/// etcd's error messages.
 const MISSING: &str = "auth: missing key data";
 const MISMATCH: &str = "auth: public and private keys don't match";
 
-/// Of a private key on P-521.
+/// Length of a P-521 private key.
 const P521_BYTES: usize = 66;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ enum Private {
 }
 
 enum Public {
-    /// Of a secret there is no public half.
+    /// HMAC verifies with the signing secret.
     Secret(hmac::Key),
     Ring(Verification, Vec<u8>),
     P521(Box<P521Public>),
@@ -110,7 +110,7 @@ impl Keys {
         Self::new(method, private.as_deref(), public.as_deref())
     }
 
-    /// Of the bytes of the files.
+    /// Parses the contents of the key files.
     pub(super) fn new(method: Method, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, String> {
         let secret = |algorithm| {
             let key = hmac::Key::new(algorithm, private.ok_or(MISSING)?);
@@ -138,7 +138,7 @@ impl Keys {
         self.method
     }
 
-    /// None: there is only a public key.
+    /// Returns `None` if there is no private key.
     pub(super) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let rng = SystemRandom::new();
         match self.private.as_ref()? {
@@ -168,7 +168,7 @@ impl Keys {
     }
 }
 
-/// The key of a method that has two halves, and its public half in the form of [`read_public`].
+/// Parses an asymmetric private key. Also returns its public key, in the format of [`read_public`].
 fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), String> {
     let unfit = |why: &dyn std::fmt::Display| format!("the private key does not fit {}: {why}", method.name());
     let text = std::str::from_utf8(file).map_err(|error| unfit(&error))?;
@@ -198,7 +198,7 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         Method::Es384 => ec(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
         Method::Es512 => {
             let (private, _) = der::ec_pair(&der).ok_or_else(|| unfit(&"it is no EC key"))?;
-            // A shorter one, of another curve, would be taken for a number with zeros in front.
+            // A shorter key from another curve would otherwise be zero-padded and accepted.
             if private.len() != P521_BYTES {
                 return Err(unfit(&"it is of another curve"));
             }
@@ -214,7 +214,7 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
     }
 }
 
-/// The key itself, from a public key's file or a certificate's.
+/// Extracts the raw key from a public key or certificate file.
 fn read_public(file: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(file).ok()?;
     if let Some((_, der)) = der::pem(text, "CERTIFICATE") {

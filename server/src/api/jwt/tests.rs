@@ -36,7 +36,7 @@ fn signer(method: Method) -> Jwt {
     jwt(method, Some(private), public)
 }
 
-/// Signed as the method says, whatever the parts hold.
+/// Signs an arbitrary header and claims.
 fn forge(jwt: &Jwt, header: &str, claims: &str) -> String {
     let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
     format!("{signed}.{}", BASE64.encode(jwt.keys.sign(signed.as_bytes()).unwrap()))
@@ -48,7 +48,7 @@ fn every_method_knows_its_own_tokens_and_no_others() {
     for method in Method::ALL {
         let whole = signer(method);
         let (_, public) = files(method);
-        // Whoever has the public half alone recognises tokens and makes none.
+        // A public key alone verifies tokens but cannot sign them.
         let reader = public.map(|public| jwt(method, None, Some(public)));
         for (other, token) in Method::ALL.iter().zip(&tokens) {
             for reader in [Some(&whole), reader.as_ref()].into_iter().flatten() {
@@ -71,7 +71,7 @@ fn a_token_chooses_nothing() {
     {
         assert!(rsa.verify(forge(&rsa, header, claims).as_bytes()).is_none(), "{header}");
     }
-    // The public key, which everybody may have, taken for a secret.
+    // Algorithm confusion: use the public key as an HMAC secret.
     let confused = jwt(Method::Hs256, Some(key!("rsa.pub.pem")), None);
     for alg in ["RS256", "HS256"] {
         let token = forge(&confused, &format!("{{\"alg\":\"{alg}\"}}"), claims);
@@ -88,7 +88,7 @@ fn what_was_altered_or_has_ended_is_nothing() {
     for place in 0..token.len() {
         let mut bytes = token.clone().into_bytes();
         bytes[place] = if bytes[place] == b'A' { b'B' } else { b'A' };
-        // Some bits of a part's last letter mean nothing; a decoder that is strict refuses those that are set.
+        // The last character of a part has unused bits, which a strict decoder requires to be zero.
         assert!(jwt.verify(&bytes).is_none(), "letter {place}");
     }
     let with = |claims: &str| jwt.verify(forge(&jwt, r#"{"alg":"ES256"}"#, claims).as_bytes()).is_some();

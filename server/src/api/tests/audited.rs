@@ -1,4 +1,4 @@
-//! What the audit log says of calls.
+//! Tests the audit log's record of calls.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::config::{AuditConfig, LogOutput, Rotation};
 
-/// The lines that a test leaves, each as JSON.
+/// Runs `test` and returns its audit lines, parsed as JSON.
 fn lines<F: Future<Output = ()>>(reads: bool, test: impl FnOnce(Client) -> F) -> Vec<serde_json::Value> {
     let config = AuditConfig { output: LogOutput::Stdout, rotation: Rotation::default(), reads, rate: None };
     let written = Arc::new(Mutex::new(Vec::new()));
@@ -33,17 +33,17 @@ fn lines<F: Future<Output = ()>>(reads: bool, test: impl FnOnce(Client) -> F) ->
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Whoever adds a method finds it in the log.
+/// Every method is audited, including newly added ones.
 #[test]
 fn every_method_leaves_a_line() {
     let lines = lines(true, |client| async move {
-        // What waits for others, a lock or a leader, is given up; and nobody is to be sent away.
+        // Time out calls that wait for a lock or a leader, and avoid draining the member.
         let headers = [("grpc-timeout", "200m")];
         for method in Method::ALL {
             let path = format!("/{}/{}", method.service(), method.name());
             let message = DrainRequest { undo: true }.encode_to_vec();
             let message = if *method == Method::AdminDrain { &message[..] } else { &[] };
-            // Of a stream the client wants nothing more.
+            // Dropping the response cancels a stream.
             drop(client.raw(&path, message, &headers).await);
         }
     });

@@ -100,7 +100,7 @@ fn messages_of_a_stream_cut_at_random() {
 #[test]
 fn too_large() {
     let text = "grpc: received message larger than max (101 vs. 100)";
-    // Refused by its length alone, before the message has come.
+    // Rejected by its length prefix, before the body arrives.
     assert_eq!(only(&[&[0, 0, 0, 0, 101]]), failed(Code::ResourceExhausted, text));
     let text = "grpc: received message larger than max (4294967295 vs. 100)";
     assert_eq!(only(&[&[0, 255, 255, 255, 255]]), failed(Code::ResourceExhausted, text));
@@ -144,7 +144,7 @@ fn garbage() {
             .collect();
         let mut messages = Messages::new(Pieces(pieces), 100, None, true);
         while let Ok(Some(message)) = run(messages.next()) {
-            // Whatever comes out of it: no panic.
+            // Decoding may fail but must not panic.
             let _ = frame::decode::<pb::TxnRequest>(message);
         }
     }
@@ -174,7 +174,7 @@ fn the_list_of_methods_is_the_descriptors() {
     let listed: BTreeSet<String> =
         Method::ALL.iter().map(|method| format!("{}/{}", method.service(), method.name())).collect();
     let mut described = descriptors::methods(conclave_proto::DESCRIPTORS);
-    // A collector of traces serves that one, and this server calls it.
+    // This server is a client of the trace collector's service.
     described.retain(|method| !method.starts_with("opentelemetry."));
     assert_eq!(listed, described);
 }
@@ -284,7 +284,7 @@ fn a_range_reply_reads_as_prost_would_write_it() {
         reply.header(&header);
         for _ in 0..random.random_range(0..20) {
             let bytes = |random: &mut ChaCha8Rng| {
-                // With the longest of them some replies come in several pieces, and some values fill one.
+                // The largest sizes make some responses span several chunks, and some values fill a whole one.
                 let length = [0, 1, 127, 128, 300, 20_000, 70_000][random.random_range(0..7)];
                 vec![random.random(); length]
             };

@@ -1,4 +1,4 @@
-//! Lines before locks: their bound, and what is left when it is reached.
+//! Tests lock queues and their waiter limit.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -42,7 +42,7 @@ async fn until_so_many_wait(client: &Client, wanted: i64) {
     }
 }
 
-/// Asks for a lock, and is somewhere in its line when this comes back.
+/// Requests a lock, and returns once the waiter is in the queue.
 async fn stands<T, R>(client: &Rc<Client>, path: &'static str, wish: T) -> JoinHandle<Result<R, String>>
 where
     T: Message + 'static,
@@ -63,7 +63,7 @@ fn of(held: AcquireResponse) -> ReleaseRequest {
     ReleaseRequest { key: held.key, token: held.token, answered: true }
 }
 
-/// etcd once told them that they had the lock.
+/// A waiter whose lease has ended must not be granted the lock (a former etcd bug).
 #[test]
 fn who_lost_its_lease_has_no_turn() {
     on_a_member(|client| async move {
@@ -86,7 +86,7 @@ fn as_many_wait_as_there_are_seats() {
         }
         client.unary::<LockResponse>(LOCK, &wish(1)).await.unwrap();
         let seats = Arc::clone(&client.api.seats);
-        // The seat of the call that was answered is free again once its task has ended.
+        // The completed call's permit is released when its task ends.
         while seats.available_permits() < super::super::line::MAX_WAITING {
             tokio::task::yield_now().await;
         }
@@ -97,7 +97,7 @@ fn as_many_wait_as_there_are_seats() {
         let mut refused = client.call(LOCK, &wish(3), &[]).await;
         assert_eq!(refused.status().await, ("2".to_owned(), "etcdserver: too many requests".to_owned()));
         assert_eq!(waiting(&client).await, 2, "who was refused has no key");
-        // The call is dropped with its task, and its key goes with it.
+        // Aborting the task cancels the call, which deletes its key.
         second.abort();
         until_so_many_wait(&client, 1).await;
     });
@@ -122,12 +122,12 @@ fn a_place_goes_back_with_the_request_for_the_next() {
         let other = other.await.unwrap().unwrap();
         until_so_many_wait(&client, 2).await;
         assert!(!third.is_finished(), "it stands behind the other one");
-        // Whoever does not know what its request came to does not know the token either.
+        // A client that never got its response does not know the token.
         let unheard = ReleaseRequest { key: other.key, ..Default::default() };
         assert!(client.unary::<ReleaseResponse>(RELEASE, &unheard).await.unwrap().released);
         let third: AcquireResponse = third.await.unwrap().unwrap();
 
-        // Where there is no seat for the next one, it is given back all the same: those who have the seats may wait for it.
+        // The old key is released even at the waiter limit, because current waiters may be blocked on it.
         let seats = Arc::clone(&client.api.seats);
         let _seats = seats.acquire_many(u32::try_from(super::super::line::MAX_WAITING).unwrap()).await.unwrap();
         let refused = client.unary::<AcquireResponse>(ACQUIRE, &place(1, 2, vec![of(third)])).await;

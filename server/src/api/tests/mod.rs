@@ -1,4 +1,4 @@
-//! What clients see: bytes in, bytes out.
+//! Tests client-visible behaviour at the wire level.
 
 mod attempts;
 mod audited;

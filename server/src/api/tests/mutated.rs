@@ -1,6 +1,6 @@
-//! Requests as nobody should send them: a stored corpus (`requests.txt`), and bytes of it changed at random.
+//! Sends malformed requests: a stored corpus (`requests.txt`) and random mutations of it.
 //!
-//! What a request says may be refused or done; it may not end the member, hang it, or be answered with nothing.
+//! A request may succeed or fail, but must not crash or hang the member, or go without a response.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::services::{Client, bytes, on_a_member};
 
 const CORPUS: &str = include_str!("requests.txt");
 
-/// Changed requests in all: about two seconds of a debug build.
+/// The number of mutated requests. They take about two seconds in a debug build.
 const CHANGED: usize = 1_500;
 
 /// Lines of the corpus: a method and a message.
@@ -45,13 +45,13 @@ fn change(message: &mut Vec<u8>, rng: &mut ChaCha8Rng) {
     }
 }
 
-/// Sends the bytes as a message, and wants a status that there is, in time.
+/// Sends `message` and expects a valid status in time.
 async fn send(client: &Client, path: &str, message: Vec<u8>) {
     let shown = format!("{path} {message:02x?}");
-    // Those who would wait, for a lock or a leader, are told that their time is over.
+    // The deadline ends calls that would wait for a lock or a leader.
     let call = client.raw(path, &message, &[("grpc-timeout", "50m")]);
     let mut replies = tokio::time::timeout(Duration::from_secs(20), call).await.expect(&shown);
-    // Whatever kind of message it is: `()` takes any.
+    // `()` decodes any message type.
     while replies.next::<()>().await.is_some() {}
     let (code, _) = replies.status().await;
     assert!(code.parse::<u8>().is_ok_and(|code| code <= 16), "{shown}: {code:?}");
@@ -59,7 +59,7 @@ async fn send(client: &Client, path: &str, message: Vec<u8>) {
 
 #[test]
 fn no_request_does_harm() {
-    // As elsewhere, the variable chooses other changes.
+    // `CONCLAVE_SEED` selects other mutations.
     let seed = std::env::var("CONCLAVE_SEED").map_or(1, |seed| seed.parse().expect("CONCLAVE_SEED is a number"));
     on_a_member(|client| async move {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -73,7 +73,7 @@ fn no_request_does_harm() {
             change(&mut message, &mut rng);
             send(&client, path, message).await;
         }
-        // It serves as before; an alarm that was raised on the way may forbid writes.
+        // The member must still serve. Test a read, because a request may have raised an alarm that blocks writes.
         let get = pb::RangeRequest { key: bytes("a"), ..Default::default() };
         client.unary::<pb::RangeResponse>("/etcdserverpb.KV/Range", &get).await.unwrap();
     });

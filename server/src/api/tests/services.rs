@@ -1,4 +1,4 @@
-//! The services over a whole member, called as the connection calls them.
+//! Tests the services on a real member, calling them as a connection does.
 
 use std::{
     convert::Infallible,
@@ -87,7 +87,7 @@ impl Replies {
         }
     }
 
-    /// The status, once everything was read.
+    /// Reads the remaining messages and returns the status.
     pub(super) async fn status(&mut self) -> (String, String) {
         while self.next::<pb::ResponseHeader>().await.is_some() {}
         let headers = self.trailers.as_ref().unwrap_or(&self.headers);
@@ -127,7 +127,7 @@ impl Client {
         self.raw(path, &message.encode_to_vec(), headers).await
     }
 
-    /// Sends bytes as a message, whatever they are.
+    /// Sends arbitrary bytes as a message.
     pub(super) async fn raw(&self, path: &str, message: &[u8], headers: &[(&'static str, &str)]) -> Replies {
         let (sender, receiver) = mpsc::unbounded_channel();
         let length = u32::try_from(message.len()).unwrap();
@@ -251,7 +251,7 @@ fn keys_and_headers() {
         assert_eq!((header.revision, response.count, response.more), (3, 1, false));
         assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term > 0);
         assert_eq!((&response.kvs[0].value[..], response.kvs[0].mod_revision), (&b"1"[..], 2));
-        // Read on the pool (no limit) and on the runtime (a limit): the same.
+        // The reader pool (no limit) and the runtime (with a limit) return the same result.
         let whole = client.range(&all()).await.unwrap();
         let limited = client.range(&pb::RangeRequest { limit: 100, ..all() }).await.unwrap();
         assert_eq!((whole.kvs.len(), &whole.kvs), (2, &limited.kvs));
@@ -325,8 +325,8 @@ fn transactions() {
     });
 }
 
-/// Found by the differential test: the branch that was not taken was refused, and a negative revision beside one that can
-/// be read was taken for a damaged store.
+/// The branch not taken must not cause an error, and a negative revision next to a valid one must not be mistaken for
+/// corruption.
 #[test]
 fn a_read_only_txn_is_judged_by_the_branch_it_takes() {
     on_a_member(|client| async move {
@@ -451,7 +451,7 @@ fn watching() {
         requests.send(&pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(progress)) });
         let progressed: pb::WatchResponse = replies.next().await.unwrap();
         assert_eq!((progressed.watch_id, progressed.header.unwrap().revision), (-1, 3));
-        // As etcd: a client that closes its side goes on watching.
+        // As in etcd, watchers survive a half-close.
         drop(requests);
         client.put("a", "x").await;
         let response: pb::WatchResponse = replies.next().await.unwrap();
@@ -459,7 +459,7 @@ fn watching() {
     });
 }
 
-/// etcd asked for the first key alone (GHSA-xg4h-6gfc-h4m8).
+/// etcd checked only the first key of the range (GHSA-xg4h-6gfc-h4m8).
 #[test]
 fn a_watch_needs_a_right_to_all_that_it_tells() {
     on_a_member(|client| async move {
@@ -586,7 +586,7 @@ fn alarms() {
         let hash = async || {
             client.unary::<pb::HashResponse>("/etcdserverpb.Maintenance/Hash", &pb::HashRequest {}).await.unwrap()
         };
-        // The member still publishes what it is: a few entries, each of which the hash covers.
+        // The member may still be publishing its attributes, and each of those entries changes the hash.
         let mut first = hash().await;
         for entries in 0.. {
             let again = hash().await;
@@ -658,7 +658,7 @@ fn streams_end() {
     });
 }
 
-/// The gate `StopGRPCServiceOnDefrag`: who watches the health of the member hears of it, and that it is over.
+/// With `StopGRPCServiceOnDefrag`, health watchers see the start and end of a defragmentation.
 #[test]
 fn a_store_that_is_compacted_keeps_clients_away() {
     on_a_member(|client| async move {

@@ -1,4 +1,4 @@
-//! What a collector is told of calls, by one that reads what comes.
+//! Tests trace export against a mock collector.
 
 use std::{
     convert::Infallible,
@@ -65,7 +65,7 @@ fn collector() -> (String, Receiver<ExportTraceServiceRequest>) {
                 }
             });
             let io = TokioIo::new(tokio::net::TcpStream::from_std(stream).unwrap());
-            // The client hangs up when it has its answer.
+            // The client disconnects after its response.
             let _ = http2::Builder::new(Local).serve_connection(io, answer).await;
         });
     });
@@ -92,7 +92,7 @@ fn a_call_is_a_part_of_its_callers_trace() {
         let path = "/etcdserverpb.KV/Put";
         client.call(path, &put("canary"), &[("traceparent", &format!("{trace}-01")), ("tracestate", "a=b")]).await;
         client.call(path, &put(""), &[("traceparent", &format!("{trace}-01"))]).await;
-        // Who is not traced is not traced here, and nobody else is.
+        // An unsampled parent is respected, and calls without a parent are not sampled here.
         client.call(path, &put("a"), &[("traceparent", &format!("{trace}-00"))]).await;
         client.call(path, &put("b"), &[]).await;
     });

@@ -1,4 +1,4 @@
-//! What a disk does to files must end in a refusal or in the right answer, never in a wrong one.
+//! Corrupt files must yield an error or the correct result, never a wrong one.
 
 use std::{
     fs,
@@ -10,14 +10,13 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-/// Places that are damaged in each file. Tables of this test have few blocks, so many of them hit data.
+/// Offsets corrupted per file. The test's tables have few blocks, so many offsets hit data.
 const PLACES: usize = 16;
 
 type Content = Vec<(Family, Vec<u8>, Vec<u8>)>;
 
-/// Several tables of several families, with values that do not compress away. What was there at the start and after each
-/// flush. The last one leaves nothing to compact: a compaction is noted in the manifest too, and the tables that it read
-/// are gone by then.
+/// Writes several tables of incompressible values in several families, and returns the contents at the start and after
+/// each flush. The last flush triggers no compaction, which would add a manifest record and delete its input tables.
 fn write_store(path: &Path) -> Vec<Content> {
     let mut rng = ChaCha8Rng::seed_from_u64(11);
     let engine = Engine::open(path, &small()).unwrap();
@@ -42,7 +41,7 @@ fn write_store(path: &Path) -> Vec<Content> {
     flushed
 }
 
-/// By scans, and again by single reads, which take another way through the files.
+/// Reads everything by scan and again by point lookup, which takes a different path through the files.
 fn read_all(engine: &Engine) -> Content {
     let view = engine.view();
     let mut content = Content::new();
@@ -76,7 +75,7 @@ fn files(path: &Path, wanted: impl Fn(&str) -> bool) -> Vec<String> {
 
 #[derive(Debug, PartialEq)]
 enum Outcome {
-    /// At opening, or by ending the process while reading (a panic in tests).
+    /// Opening failed, or a read stopped the process (a panic in tests).
     Refused,
     Same,
 }
@@ -113,8 +112,8 @@ fn a_flipped_bit_in_a_table_is_never_served() {
     assert!(refused * 2 > all, "most places hold data: {refused} of {all} refused");
 }
 
-/// Only in the last record is damage taken for the end of a write: the store is then what it was at the flush before,
-/// in all families, and the log is applied again from there, or `node/recovery.rs` finds the hole between the two.
+/// Only corruption of the last record counts as an interrupted write. All families then roll back to the previous
+/// flush, and the log is replayed from there, or `node/recovery.rs` detects the gap.
 #[test]
 fn a_flipped_bit_in_the_manifest_is_refused_or_takes_the_store_back_to_a_flush() {
     let folder = tempfile::tempdir().unwrap();
@@ -141,7 +140,7 @@ fn a_flipped_bit_in_the_manifest_is_refused_or_takes_the_store_back_to_a_flush()
     assert!(taken * 23 <= bytes.len() / 4, "{taken} places were taken for the end of a write");
 }
 
-/// RocksDB's reader goes round such a record for ever.
+/// RocksDB's reader loops forever on such a record.
 #[test]
 fn a_manifest_with_a_type_of_a_recycled_log_is_refused() {
     let folder = tempfile::tempdir().unwrap();
@@ -157,7 +156,7 @@ fn a_manifest_with_a_type_of_a_recycled_log_is_refused() {
     assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("damaged")), "{error}");
 }
 
-/// It was taken for a disk that fails, which no other member's state mends.
+/// This must count as corruption, because an I/O error would not trigger recovery from other members.
 #[test]
 fn an_empty_name_of_the_manifest_is_damage() {
     let folder = tempfile::tempdir().unwrap();
@@ -167,7 +166,7 @@ fn an_empty_name_of_the_manifest_is_damage() {
     assert!(matches!(&error, OpenError::Corrupt(_)), "{error}");
 }
 
-/// However a write of the list was cut short, the store opens with what was flushed before.
+/// After any truncated manifest write, the store opens at an earlier flush.
 #[test]
 fn a_manifest_that_was_cut_short_is_not_refused() {
     let folder = tempfile::tempdir().unwrap();

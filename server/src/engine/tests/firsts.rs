@@ -1,4 +1,4 @@
-//! What the writer remembers of first entries is what the store says.
+//! Tests that the seek cache agrees with the store.
 
 use std::{cell::Cell, collections::BTreeMap};
 

@@ -1,4 +1,4 @@
-//! A hasty scan finds what any other does, or says that it gave up.
+//! Tests that a scan in `View::hastily` matches a normal scan or reports that it gave up.
 
 use bytes::Bytes;
 
@@ -24,7 +24,7 @@ fn it_gives_up_at_a_long_run_of_deleted_keys_only() {
     (10..3_000_u32).chain(4_000..4_100).for_each(|n| batch.delete(&Key::Cur(&n.to_be_bytes())));
     engine.write(batch);
     let view = engine.view();
-    // At a step, at the first seek, and where a short run is all that is in its way.
+    // It gives up while stepping and on the first seek, but not on a short run of tombstones.
     let hasty = [0, 10, 3_000].map(|from| view.hastily(|view| keys(&view, from)));
     assert_eq!(hasty, [None, None, Some(1_900)]);
     assert_eq!([0, 10, 3_000].map(|from| keys(&view, from)), [1_910, 1_900, 1_900]);

@@ -1,4 +1,4 @@
-//! What is remembered of the last values is what the store says.
+//! Tests that the cache of recent values agrees with the store.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::engine::{Batch, Engine, Key, Read, recent::Recent};
 
 const BOUND: usize = 4 << 10;
 
-/// Values from empty to larger than all that may be remembered; keys that come often and keys that come seldom.
+/// Returns a random write to a hot or cold key. Values range from empty to larger than the cache.
 fn entry(rng: &mut ChaCha8Rng) -> (String, Option<Bytes>) {
     let key = if rng.random() { rng.random_range(0..6) } else { rng.random_range(0..400) };
     let bytes = if rng.random_ratio(1, 20) { rng.random_range(0..2 * BOUND) } else { rng.random_range(0..300) };

@@ -1,4 +1,4 @@
-//! Dropping history in real files: nothing that is needed goes, and the space comes back.
+//! Tests that dropping history from real files keeps all needed data and reclaims space.
 
 use std::time::{Duration, Instant};
 
@@ -82,7 +82,7 @@ fn a_floor_that_rises_in_small_steps_is_not_paid_at_each() {
     assert_eq!(first_and_count(&engine, Family::Idx).0, 301, "a seventh of what is left is not worth it");
 }
 
-/// History that was still in memtables when its floor rose goes too, once it is in files.
+/// History that is in memtables when the floor rises is dropped after it is flushed.
 #[test]
 fn unflushed_history_goes_later() {
     let folder = tempfile::tempdir().unwrap();
@@ -100,7 +100,7 @@ fn resident_mb() -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1024
 }
 
-/// What this thread has used of the CPU; wall time would be that of the other tests too.
+/// Returns this thread's CPU time. Wall time would include other tests.
 fn on_cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(text.split_whitespace().next().unwrap().parse().unwrap())

@@ -1,4 +1,4 @@
-//! A store whose place another one takes: at once, under open views, and crashes leave the old one or the new one.
+//! Tests that replacing a store is atomic, preserves open views and survives crashes.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn filled(engine: &Engine, rng: &mut ChaCha8Rng) -> Model {
     model
 }
 
-/// What takes the place of it; half of the keys were there before.
+/// Builds a replacement in which half of the keys existed before.
 fn fresh(engine: &Engine, before: &Model) -> (Replacement, Model) {
     let mut model = Model::new();
     for (family, key) in before.keys().step_by(2) {
@@ -45,7 +45,7 @@ fn it_takes_everything_at_once_and_leaves_views_alone() {
             engine.replace(replacement);
             assert!(same(&view, &before), "a view keeps what it saw");
             assert!(same(&engine.view(), &after));
-            // It is written to like any other.
+            // The new store accepts writes.
             let mut batch = Batch::new(engine.view());
             batch.put(&Key::Cur(b""), Bytes::from_static(b"lowest"));
             engine.write(batch);
@@ -74,7 +74,7 @@ fn a_crash_leaves_the_old_or_the_new() {
     }
 }
 
-/// Of each step of the exchange, what a death there leaves in the folder.
+/// Reopens the directory as a crash at each step of the replacement would leave it.
 #[test]
 fn rocksdb_opens_what_a_death_leaves() {
     let folder = tempfile::tempdir().unwrap();
@@ -94,14 +94,14 @@ fn rocksdb_opens_what_a_death_leaves() {
     let (replacement, after) = fresh(&engine, &before);
     assert_eq!(names(), ["CURRENT", "tables"]);
     drop((engine, replacement));
-    // The next store was being made of its tables.
+    // Crash while the next store is being built from its tables.
     std::fs::create_dir(path.join("next")).unwrap();
     std::fs::write(path.join("next/000009.sst"), "a part").unwrap();
     let engine = Engine::open(&path, &small()).unwrap();
     assert!(same(&engine.view(), &before));
     assert_eq!(names(), ["CURRENT"]);
 
-    // The new store has its number, and the old one is still there.
+    // Crash after the new store is renamed, before the old one is deleted.
     let view = engine.view();
     engine.replace(fresh(&engine, &before).0);
     assert_eq!(names(), ["1", "CURRENT"]);

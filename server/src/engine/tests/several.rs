@@ -1,4 +1,4 @@
-//! Keys that are read together hold what each holds alone, however they lie.
+//! Tests that a multi-get matches individual gets for any key distribution.
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng, seq::SliceRandom};
@@ -9,7 +9,7 @@ use crate::engine::{Batch, Engine, Key, Read};
 
 const KEYS: u32 = 6_000;
 
-/// Each key holds its number. Some were deleted before a flush, some after it, and a run that is too long for a hasty cursor.
+/// Stores each key's number, then deletes keys before and after a flush, including a run too long for `View::hastily`.
 fn fill(engine: &Engine) {
     let mut batch = Batch::new(engine.view());
     (0..KEYS).map(u32::to_be_bytes).for_each(|key| batch.put(&Key::Cur(&key), Bytes::copy_from_slice(&key)));

@@ -1,4 +1,4 @@
-//! Compacting everything: no read changes, and garbage is gone.
+//! Tests that a full compaction removes garbage and changes no read.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ fn options() -> EngineOptions {
     EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 2 << 20, ..Default::default() }
 }
 
-/// Does not compress.
+/// Returns incompressible bytes.
 fn noise(seed: u64, length: usize) -> Bytes {
     use rand::{Rng, SeedableRng};
     let mut bytes = vec![0; length];

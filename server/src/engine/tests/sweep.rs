@@ -1,4 +1,4 @@
-//! A pass over a family that is kept from one piece of work to the next.
+//! Tests a sweep that is kept across writes and compactions.
 
 use super::*;
 use crate::engine::sweep::RENEWED_BYTES;
@@ -15,7 +15,7 @@ fn write(engine: &Engine, keys: &[Vec<u8>], byte: u8) {
 #[test]
 fn it_sees_its_view_once_whatever_is_written_between_its_cursors() {
     let folder = tempfile::tempdir().unwrap();
-    // Each is the very next key behind the one before.
+    // Each key is the immediate successor of the previous one.
     let keys: Vec<_> = (1..5 * RENEWED_BYTES / VALUE / 2).map(|length| vec![0; length]).collect();
     for engine in [Engine::memory(), Engine::open(folder.path(), &small()).unwrap()] {
         write(&engine, &keys, 1);

@@ -16,9 +16,9 @@ pub(super) use writer::{Size, Writer};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Bytes of the head of a page, of an element, and of a bucket.
+/// The size of a page header, an element header and a bucket header.
 const HEAD: usize = 16;
-/// Bytes of a meta page's content in front of its checksum.
+/// The size of a meta page's content before its checksum.
 const META_BYTES: usize = 56;
 
 const BRANCH: u16 = 1;
@@ -27,7 +27,7 @@ const META: u16 = 4;
 /// The flag of an element whose value is a bucket.
 const BUCKET: u32 = 1;
 
-/// Whether a file that begins with these bytes, twenty at least, says that it is bbolt's.
+/// Returns whether `first`, at least the first 20 bytes of a file, has bbolt's magic number.
 #[must_use]
 pub fn is_bolt(first: &[u8]) -> bool {
     first.get(HEAD..).is_some_and(|meta| meta.starts_with(&MAGIC.to_le_bytes()))

@@ -12,7 +12,7 @@ use crate::etcd_file::Unfit;
 
 /// A branch has two children at least, and no file has 2^40 pages.
 const MAX_DEPTH: usize = 40;
-/// bbolt splits what has more than four elements, and no member takes a value above 32 MiB.
+/// bbolt splits nodes with more than four elements, and values are assumed to be at most 32 MiB.
 const MAX_NODE_BYTES: u64 = 256 << 20;
 /// etcd has ten.
 const MAX_BUCKETS: usize = 1_000;
@@ -23,7 +23,7 @@ pub(in crate::etcd_file) struct Reader<R> {
     pub(in crate::etcd_file) source: R,
     meta: Meta,
     buckets: BTreeMap<Bytes, Bytes>,
-    /// Pages that this walk may still read: trees that share pages could make it endless.
+    /// The pages that this walk may still read. Without a limit, trees that share pages could make it endless.
     budget: u64,
 }
 
@@ -57,7 +57,7 @@ impl Meta {
         let [_, version, page_bytes, _] = [(); 4].map(|()| rest.get_u32_le());
         let root = rest.split_to(HEAD);
         let [_, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
-        // bbolt would go on with the other one, which is a step back in time that nobody is told of.
+        // bbolt would fall back to the other meta page, silently rolling back a transaction.
         if checksum != fnv1a(&page[HEAD..HEAD + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
             return Err(damaged("a meta page does not fit its checksum"));
         }
@@ -85,17 +85,17 @@ impl<R: Read + Seek> Reader<R> {
         Ok(Self { buckets, ..reader })
     }
 
-    /// Of all its pages.
+    /// Returns the total size of all pages.
     pub(in crate::etcd_file) fn bytes(&self) -> u64 {
         self.meta.pages * self.meta.page_bytes
     }
 
-    /// Their names, in order.
+    /// Returns the bucket names, sorted.
     pub(in crate::etcd_file) fn buckets(&self) -> Vec<Bytes> {
         self.buckets.keys().cloned().collect()
     }
 
-    /// A bucket that is not there is empty.
+    /// Visits a bucket's records in key order. A missing bucket counts as empty.
     pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], each: &mut Each<'_>) -> Result<(), Unfit> {
         self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.tree(bucket, each))
     }
@@ -113,7 +113,7 @@ impl<R: Read + Seek> Reader<R> {
         })
     }
 
-    /// With those that it runs on into.
+    /// Reads a page with its overflow pages.
     fn page(&mut self, number: u64) -> Result<Bytes, Unfit> {
         let wrong = || damaged(format!("page {number} is not where it should be"));
         let Meta { page_bytes, pages, .. } = self.meta;

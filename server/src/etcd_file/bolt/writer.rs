@@ -1,8 +1,8 @@
-//! Writes a file from its first byte to its last: trees from their leaves up, each node when it is full.
+//! Writes a bbolt file sequentially, building trees bottom-up and emitting each node when it is full.
 //!
-//! The first page has to say where the root is and how many pages there are, before any is made. So the file gets as many as
-//! its content can need in any order ([`Size`]), and the root is the last of them. What is left over stays empty; a file without
-//! a free list, as etcd's are, has all pages free that no tree reaches.
+//! The first page must give the root's position and the page count in advance. The file therefore gets the worst-case
+//! number of pages ([`Size`]), with the root last. Spare pages stay empty: in a file without a free list, like etcd's,
+//! all unreachable pages are free.
 
 use std::{
     collections::BTreeMap,
@@ -14,14 +14,14 @@ use bytes::BufMut;
 use super::{BRANCH, BUCKET, HEAD, LEAF, MAGIC, META, VERSION, fnv1a};
 
 const PAGE: usize = 4096;
-/// A leaf is written once it is so large. Less than a page is lost with each, so [`Size`] is at most a sixteenth too much.
+/// Target leaf size. Each leaf wastes less than a page, so [`Size`] overestimates by at most a sixteenth.
 const LEAF_BYTES: usize = 16 * PAGE;
-/// Children of a branch; with revisions for keys they fit one page. The last branch of a level has up to twice as many, so that
-/// none has only one, which bbolt does not bear.
+/// Children per branch, which fit one page if the keys are revisions. The last branch of a level has up to twice as
+/// many, because bbolt does not allow a branch with one child.
 const CHILDREN: usize = 100;
 const NO_FREE_LIST: u64 = u64::MAX;
 
-/// What a bucket is to hold.
+/// The measured size of a bucket's contents.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::etcd_file) struct Size {
     bytes: usize,
@@ -39,7 +39,7 @@ impl Size {
         let pages = |size: &Self| {
             let leaves = size.bytes / LEAF_BYTES + 1;
             let nodes = leaves + leaves / (CHILDREN - 1) + 1;
-            // Each has a head, is an element of its parent, and wastes less than a page.
+            // Each node has a header, is an element of its parent, and wastes less than a page.
             (size.bytes + nodes * (2 * HEAD + size.longest_key)) / PAGE + nodes
         };
         // Two meta pages, and the root.
@@ -62,7 +62,7 @@ pub(in crate::etcd_file) struct Writer<W> {
     out: W,
     next: u64,
     root: u64,
-    /// Of the bucket that is being written: the leaf that fills, and the branches above it.
+    /// The current bucket's open leaf. `branches` holds the open branches above it.
     leaf: Vec<Element>,
     leaf_bytes: usize,
     branches: Vec<Vec<Element>>,
@@ -70,7 +70,7 @@ pub(in crate::etcd_file) struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// `bytes`: by [`Size::of_file`].
+    /// Starts a file of `bytes`, as computed by [`Size::of_file`].
     pub(in crate::etcd_file) fn begin(out: W, bytes: u64) -> io::Result<Self> {
         let root = bytes / PAGE as u64 - 1;
         let mut writer = Self {
@@ -92,7 +92,7 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    /// Keys rise within a bucket.
+    /// Adds a record. Keys must ascend within a bucket.
     pub(in crate::etcd_file) fn add(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
         if self.leaf_bytes >= LEAF_BYTES {
             self.close_leaf()?;
@@ -102,7 +102,7 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// What was added since the last bucket is this one.
+    /// Closes the records added since the previous bucket as bucket `name`.
     pub(in crate::etcd_file) fn close_bucket(&mut self, name: &'static [u8]) -> io::Result<()> {
         self.close_leaf()?;
         loop {
@@ -116,7 +116,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// # Panics
-    /// If more was added than was announced.
+    /// Panics if the contents exceed the size given to `begin`.
     pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
         while self.next < self.root {
             self.page(0, 0, &[])?;
@@ -133,7 +133,7 @@ impl<W: Write> Writer<W> {
         self.node_below(0, LEAF, leaf)
     }
 
-    /// Writes a node, and makes it a child of the branch that fills at a level.
+    /// Writes a node and adds it to the open branch at `level`.
     fn node_below(&mut self, level: usize, kind: u16, elements: Vec<Element>) -> io::Result<()> {
         let holds = Holds::Child(self.next);
         self.node(kind, &elements)?;

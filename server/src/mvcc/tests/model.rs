@@ -1,5 +1,5 @@
-//! The key space as naively as possible: a list of all changes ever made. Every question is answered by going through it
-//! from the start. HashKV is answered from a model of etcd's own bucket, compactions included.
+//! A naive model of the key space: a list of all changes, which every query replays. HashKV uses a model of etcd's
+//! bucket, including compactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub(super) struct Model {
     bucket: BTreeMap<(i64, u32), (bool, KeyValue)>,
 }
 
-/// What a read must answer.
+/// The expected result of a read.
 #[derive(Debug, PartialEq)]
 pub(super) struct Answer {
     pub(super) kvs: Vec<KeyValue>,
@@ -59,7 +59,7 @@ impl Model {
         self.revision += 1;
     }
 
-    /// Nothing above `revision` has happened. Compactions were durable, and stay.
+    /// Discards everything above `revision`. Compactions are durable and remain.
     pub(super) fn roll_back(&mut self, revision: i64) {
         self.events.retain(|event| event.revision <= revision);
         self.bucket.retain(|place, _| place.0 <= revision);

@@ -1,4 +1,4 @@
-//! A key space over an engine, with the model beside it: whatever is done to one is done to the other.
+//! Applies each operation to both a real key space and the model.
 
 use std::ops::Range;
 
@@ -54,7 +54,7 @@ impl World {
         KeyRange::parse(&key, &end)
     }
 
-    /// What goes into one revision; a key may be changed more than once.
+    /// Generates the operations of one revision. A key may be changed more than once.
     fn ops(&mut self) -> Vec<Op> {
         let number = self.rng.random_range(1..=3);
         let mut op = || match self.rng.random_bool(0.7) {
@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// Everything that can be asked is asked, of every revision that may be read.
+    /// Checks every kind of read at every readable revision.
     pub(super) fn check(&mut self) {
         let oldest = self.at.compacted.0.max(1);
         for revision in oldest..=self.at.revision.0 {
@@ -102,7 +102,7 @@ impl World {
         assert_eq!(count(&self.engine.view(), &range), expected);
     }
 
-    /// Goes on with what a crash has left: the revisions up to some one.
+    /// Continues with the prefix of revisions that survived a crash.
     pub(super) fn crashed(&mut self, engine: Engine) {
         let last = engine.view().last_at_or_below(Family::Log, &[0xff; 12]);
         let revision = last.map_or(Revision::FIRST, |(key, _)| match Key::decode(Family::Log, &key) {
@@ -115,7 +115,7 @@ impl World {
         self.model.roll_back(revision.0);
     }
 
-    /// Makes one revision, unless nothing changed, and compares what the changes say with the model.
+    /// Creates one revision, unless nothing changed, and compares its changes with the model.
     pub(super) fn revision(&mut self, ops: &[Op]) {
         let mut batch = Batch::new(self.engine.view());
         let mut changes = Changes::new(&mut batch, self.at.revision.next(), Sub(0));
@@ -227,7 +227,7 @@ pub(super) fn owned(version: VersionRef<'_>) -> KeyValue {
     }
 }
 
-/// Everything that the room keeps, byte by byte.
+/// Returns the raw contents of all MVCC column families.
 pub(super) fn dump(engine: &Engine) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
     let view = engine.view();
     let mut all = Vec::new();

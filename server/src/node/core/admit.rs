@@ -1,11 +1,10 @@
-//! What raft is given of what comes over the network.
+//! Validates peer messages before Raft sees them.
 //!
-//! raft-rs takes its peers for correct, and ends the process when one of them says what a correct one cannot say. A
-//! member's peers are members, but bits flip, versions differ and somebody may hold a stolen certificate: whatever a
-//! message holds, it can be refused, and it cannot stop this member. So each assertion of raft-rs and of the log that a
-//! message could reach has a line here that keeps it from there (`tests::crafted`).
+//! raft-rs assumes correct peers and panics on impossible messages. But bits flip, versions differ and certificates get
+//! stolen, and no message may stop this member. Every assertion in raft-rs or the log that a message could trigger
+//! therefore has a check here (`tests::crafted`).
 //!
-//! This is no defence against a member that lies well: raft trusts members to say the truth about their logs.
+//! This is no defence against Byzantine members: Raft trusts plausible claims about a peer's log.
 
 use crate::{
     node::{
@@ -15,17 +14,17 @@ use crate::{
     types::{LogIndex, MAX_ENTRY_BYTES, MemberId, Term},
 };
 
-/// No index or term comes near, and sums of two do not overflow.
+/// Upper bound on indexes and terms. Real values never approach it, and the sum of two cannot overflow.
 const NUMBER_END: u64 = 1 << 62;
-/// Contexts of ReadIndex rounds have 24 bytes; more is allowed so that a later version may say more.
+/// A ReadIndex context has 24 bytes. The limit lets later versions extend it.
 const MAX_CONTEXT: usize = 64;
-/// ReadIndex rounds that a leader has under way. Each member has one, and begins another one when half a second went by
-/// without an answer; a leader without its quorum steps down within an election timeout.
+/// Maximum pending ReadIndex rounds on a leader. Each member has one and starts another after 0.5 s without a response.
+/// A leader without a quorum steps down within an election timeout.
 const MAX_ROUNDS: usize = 1_024;
-/// Questions or answers in one message.
+/// Maximum lease queries or responses per message.
 pub(in crate::node) const MAX_ASKS: usize = 1_024;
 
-/// Where raft stands, as far as messages are judged by it.
+/// The Raft state against which messages are validated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
     pub(super) me: MemberId,
@@ -38,14 +37,14 @@ pub(super) struct Facts {
     pub(super) rounds: usize,
 }
 
-/// Why a message is not looked at; `None` if it is.
+/// Returns the reason to reject a message, or `None` if it is valid.
 pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
     use MessageKind as Kind;
     if message.to != facts.me || message.from == facts.me || message.from == MemberId(0) {
         return Some("it is not from another member to this one");
     }
-    // A follower that lags behind a change of the membership must follow a leader that it does not know yet, and vote
-    // for it. Whoever only answers or asks is known to whom it speaks to.
+    // A follower that has missed a membership change must follow, and vote for, a leader that it does not know yet.
+    // Other requests and responses always come from known members.
     let may_be_new = matches!(
         message.kind,
         Kind::Append | Kind::Heartbeat | Kind::RequestVote | Kind::RequestPreVote | Kind::Snapshot
@@ -60,7 +59,7 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
     {
         return Some("a number is out of all bounds");
     }
-    // raft-rs takes a message of term 0 for one of its own, whatever its kind.
+    // raft-rs treats any message with term 0 as local.
     if (term == Term(0)) != (message.kind == Kind::ReadIndex) {
         return Some("its kind does not go with its term");
     }
@@ -77,7 +76,7 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
         Kind::TimeoutNow if term != facts.term || facts.leader != Some(message.from) => {
             Some("only the leader says when to stand for election")
         }
-        // Passing it on would be no help: whoever asks finds the leader by itself, and asks again.
+        // No need to forward it: the requester finds the leader and retries.
         Kind::ReadIndex if !facts.leading => Some("it is for a leader"),
         Kind::ReadIndex if facts.rounds >= MAX_ROUNDS => Some("there are too many rounds"),
         Kind::ReadIndex | Kind::ReadIndexResponse => context(&message.entries),
@@ -90,12 +89,12 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
     }
 }
 
-/// Index 0 is in front of the first entry and has term 0; no entry has.
+/// Checks that the log term is 0 exactly at index 0, which precedes the first entry.
 fn origin(message: &Message) -> Option<&'static str> {
     ((message.index == LogIndex(0)) != (message.log_term == Term(0))).then_some("no entry has term 0")
 }
 
-/// Entries follow the one they are appended to, and each other.
+/// Checks that the entries follow the previous index consecutively.
 fn entries(message: &Message) -> Option<&'static str> {
     let (mut last, mut last_term) = (message.index, message.log_term);
     for entry in &message.entries {
@@ -125,7 +124,7 @@ fn context(entries: &[LogEntry]) -> Option<&'static str> {
     (!matches!(entries, [one] if fits(&one.data))).then_some("it does not say which round it is of")
 }
 
-/// The membership is changed by the leader alone, and empty entries are its own.
+/// Checks forwarded proposals. Only the leader creates configuration changes and empty entries.
 fn proposals(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |entry: &LogEntry| {
         entry.kind == EntryKind::Normal && !entry.data.is_empty() && entry.data.len() <= MAX_ENTRY_BYTES

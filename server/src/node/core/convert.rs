@@ -1,5 +1,5 @@
-//! Between raft's protobuf types and ours: by moves, entry data shared. Peers exchange our own messages, so protobuf 2
-//! never parses a peer's bytes.
+//! Converts between raft-rs's protobuf types and Conclave's without copying entry data. Peers exchange Conclave's
+//! messages, so protobuf 2 never parses a peer's bytes.
 
 use protobuf::Message as _;
 use raft::eraftpb;
@@ -45,7 +45,7 @@ pub(super) fn entry_out(entry: eraftpb::Entry) -> LogEntry {
     }
 }
 
-/// An entry in two places shares its data.
+/// Copies an entry, sharing its data.
 pub(super) fn entry_copy(entry: &eraftpb::Entry) -> LogEntry {
     entry_out(entry.clone())
 }
@@ -63,7 +63,7 @@ pub(super) fn hard_state_in(state: &HardState) -> eraftpb::HardState {
     }
 }
 
-/// The kinds that raft knows; the others are the driver's.
+/// The message kinds that Raft handles. The driver handles the others.
 const KINDS: [(MessageKind, eraftpb::MessageType); 12] = [
     (MessageKind::Append, eraftpb::MessageType::MsgAppend),
     (MessageKind::AppendResponse, eraftpb::MessageType::MsgAppendResponse),
@@ -79,7 +79,8 @@ const KINDS: [(MessageKind, eraftpb::MessageType); 12] = [
     (MessageKind::Snapshot, eraftpb::MessageType::MsgSnapshot),
 ];
 
-/// None: not for raft, a snapshot without an archive, or one with a membership that raft would panic on.
+/// Returns `None` for a non-Raft message, or for a snapshot message with no metadata or a membership that would make
+/// Raft panic.
 pub(super) fn message_in(message: Message) -> Option<eraftpb::Message> {
     let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind)?;
     let mut out = eraftpb::Message::default();
@@ -103,7 +104,7 @@ pub(super) fn message_in(message: Message) -> Option<eraftpb::Message> {
     Some(out)
 }
 
-/// None: raft talks to itself.
+/// Returns `None` for Raft's local messages.
 pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
     let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.get_msg_type())?;
     let archive = (kind == MessageKind::Snapshot).then(|| archive_out(message.get_snapshot()));
@@ -124,7 +125,7 @@ pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
     })
 }
 
-/// What raft knows of an archive. It carries the cluster and the revision, which mean nothing to it, as its data.
+/// Converts snapshot metadata to Raft's type. The cluster ID and revision go in its opaque data.
 pub(super) fn snapshot_in(archive: &ArchiveMeta) -> Option<eraftpb::Snapshot> {
     let membership = conf_state(&archive.conf_state).ok().filter(is_sound)?;
     let data = [archive.cluster.0.to_be_bytes(), archive.revision.0.to_be_bytes()].concat().into();
@@ -137,7 +138,7 @@ pub(super) fn snapshot_in(archive: &ArchiveMeta) -> Option<eraftpb::Snapshot> {
 }
 
 /// # Panics
-/// If [`snapshot_in`] did not make it.
+/// Panics if the snapshot was not created by [`snapshot_in`].
 pub(super) fn archive_out(snapshot: &eraftpb::Snapshot) -> ArchiveMeta {
     let (cluster, revision) = snapshot.data.split_at(8);
     let metadata = snapshot.get_metadata();
@@ -154,7 +155,7 @@ pub(super) fn archive_out(snapshot: &eraftpb::Snapshot) -> ArchiveMeta {
     }
 }
 
-/// Whether raft-rs takes the membership: it panics on one that no series of changes leads to.
+/// Returns whether the membership is valid. raft-rs panics on one that no sequence of changes can produce.
 fn is_sound(state: &eraftpb::ConfState) -> bool {
     let lists = [&state.voters, &state.voters_outgoing, &state.learners, &state.learners_next];
     let unique = |list: &[u64]| {
@@ -172,7 +173,7 @@ fn is_sound(state: &eraftpb::ConfState) -> bool {
         && (joint || !state.auto_leave)
 }
 
-/// What the state machine stores as raft's membership when a cluster begins.
+/// Encodes the Raft membership that the state machine stores at bootstrap.
 pub(super) fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
     Configuration::of_voters(voters).encode().to_vec()
 }

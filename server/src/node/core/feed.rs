@@ -1,18 +1,22 @@
-//! Old entries for followers that are far behind: what is not in memory is read outside, a piece at a time.
+//! Feeds lagging followers with old entries, read from disk in batches outside the Raft thread.
 //!
-//! Raft would read the log itself, in the thread that sends heartbeats and takes proposals, and as much of it at once as
-//! its window holds: 64 MiB. So its storage says that such entries are not there yet, and remembers where it was asked.
-//! From there on a piece is asked for as [`Fetch`], read by whoever drives, and handed back; then raft is made to send it.
+//! Raft would otherwise read up to its whole 64 MiB window on the thread that handles heartbeats and proposals.
+//! Instead, its storage reports such entries as temporarily unavailable and records the index. The caller executes the
+//! resulting [`Fetch`] and returns the batch, which Raft then sends.
 //!
-//! *Flow control.* The next piece is read when the follower acknowledged all but the last one that was sent: two pieces
-//! are under way, which covers a round trip, and a follower that is slow is sent no more than it takes.
+//! Fetched entries cannot be stale: only persisted, applied entries leave memory, and those are never overwritten. A
+//! batch is used only in the term that requested it.
 //!
-//! *What is lost.* raft-rs finds out by sending something, which a follower rejects that misses what is in front of it. Here
-//! nothing is sent until the last but one piece is acknowledged; so where both were lost and nobody said so (a lane that was
-//! closed, a raft thread that had no room), the follower is probed after an election timeout without an acknowledgement.
+//! # Flow control
 //!
-//! *Why what is read is true.* Raft hands over to the disk only what is persisted and applied, and nothing replaces an
-//! applied entry. A piece is used only by the leader of the term that asked for it.
+//! The next batch is read once the follower has acknowledged all but the last one sent. Two batches in flight cover a
+//! round trip without overrunning a slow follower.
+//!
+//! # Lost batches
+//!
+//! raft-rs detects loss when the follower rejects a later append, but flow control sends none if both batches are
+//! silently lost (a closed connection or a full queue). The follower is therefore probed after an election timeout
+//! without an acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,61 +28,61 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// Bytes of a piece at most, but for a single entry that is larger: half of the largest message, so that raft, which
-/// counts the entries' heads too, never cuts a piece in two. A follower syncs as much in a few milliseconds.
+/// Maximum bytes per batch, unless a single entry is larger. Half the maximum message size, so that Raft, which also
+/// counts entry headers, never splits a batch. A follower syncs this much in a few milliseconds.
 const PIECE_BYTES: u64 = 512 << 10;
 
-/// What followers that are behind are sent from memory, and how much at a time from disk.
+/// Limits on catching up followers from memory and from disk.
 #[derive(Clone, Copy, Debug)]
 pub struct FeedConfig {
     /// Bytes of applied entries that stay in memory for followers that are a little behind.
     pub keep_bytes: usize,
-    /// Entries of a piece at most.
+    /// Maximum entries per batch.
     pub piece_entries: u64,
 }
 
 impl Default for FeedConfig {
-    /// Eight full append messages stay. A follower applies a piece in a few milliseconds, for which clients of members on
-    /// the same processors may have to wait; and it is far less than half of what a follower may have committed and not
-    /// applied before it lets appends wait, so that what is under way always finds room.
+    /// Keeps eight full append messages in memory. A batch applies in a few milliseconds, which bounds the delay for
+    /// clients of members on the same CPUs. It is also far below half the apply lag at which a follower defers appends,
+    /// so the batches in flight always fit.
     fn default() -> Self {
         Self { keep_bytes: 8 << 20, piece_entries: 500 }
     }
 }
 
-/// Entries that are wanted from disk: from the first one on, up to but not including the second.
+/// A request to read the entries in `from..to` from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
     pub from: LogIndex,
     pub to: LogIndex,
-    /// Of the leader that wants them.
+    /// The requesting leader's term.
     pub term: Term,
 }
 
 impl Fetch {
-    /// As many of them as make a piece; none if the log was cut meanwhile.
+    /// Reads up to one batch. Returns no entries if the log has since been truncated.
     ///
     /// # Errors
-    /// The log cannot be read: this member has to stop.
+    /// Fails if the log cannot be read, which is fatal to the member.
     pub fn read<Io: LogIo>(&self, reader: &LogReader<Io>) -> Result<Vec<LogEntry>, ReadError> {
         match reader.read(self.from, self.to, PIECE_BYTES) {
-            // Raft finds out by itself, and turns to an archive.
+            // Raft detects this and falls back to a snapshot.
             Err(ReadError::Cut | ReadError::Unavailable) => Ok(Vec::new()),
             read => read,
         }
     }
 }
 
-/// Where followers are that are fed from disk. One entry a follower in each.
+/// Progress of the followers fed from disk. Each collection has at most one item per follower.
 #[derive(Debug)]
 pub(super) struct Feed {
-    /// Entries of a piece at most.
+    /// Maximum entries per batch.
     piece: u64,
-    /// First entries of the pieces that are being read.
+    /// First indexes of the batches being read.
     reading: BTreeSet<u64>,
-    /// Of each follower: the first entry of the piece that was sent last.
+    /// For each follower, the first index of the last batch sent.
     sent: BTreeMap<u64, u64>,
-    /// Of each follower that has no room for another piece: what it had acknowledged, and for how many ticks that is all.
+    /// For each follower with a full window, its match index and the ticks since that changed.
     waits: BTreeMap<u64, (u64, usize)>,
 }
 
@@ -87,14 +91,15 @@ impl Feed {
         Self { piece, reading: BTreeSet::new(), sent: BTreeMap::new(), waits: BTreeMap::new() }
     }
 
-    /// Whether one more piece may be under way.
+    /// Returns whether another batch may be sent.
     fn has_room(&self, id: u64, progress: &Progress) -> bool {
         let last = self.sent.get(&id).copied().filter(|last| *last < progress.next_idx);
-        // While it is probed raft itself sends one message at a time.
+        // While probing, Raft itself sends one message at a time.
         progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
     }
 
-    /// A tick went by. Whether the follower has acknowledged nothing for as long as `patience` ticks, though it must.
+    /// Counts a tick. Returns whether the follower's window has been full for `patience` ticks without an
+    /// acknowledgement.
     fn waits_in_vain(&mut self, id: u64, progress: &Progress, patience: usize) -> bool {
         if self.has_room(id, progress) {
             self.waits.remove(&id);
@@ -110,7 +115,7 @@ impl Feed {
 }
 
 impl<Io: LogIo> Core<Io> {
-    /// What is to be read now.
+    /// Returns the disk reads to start now.
     pub(in crate::node) fn take_fetches(&mut self) -> Vec<Fetch> {
         let asked = self.raw.mut_store().take_asked();
         let raft = &self.raw.raft;
@@ -147,7 +152,7 @@ impl<Io: LogIo> Core<Io> {
         fetches
     }
 
-    /// See *What is lost*.
+    /// Probes stalled followers. See "Lost batches" in the module documentation.
     pub(super) fn send_lost_pieces_again(&mut self) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || self.feed.sent.is_empty() {
@@ -160,7 +165,7 @@ impl<Io: LogIo> Core<Io> {
         in_vain.into_iter().for_each(|id| self.unreachable(MemberId(id)));
     }
 
-    /// A piece was read; raft sends it to whoever waits for it.
+    /// Sends a fetched batch to the followers waiting for it.
     pub(in crate::node) fn fetched(&mut self, fetch: Fetch, entries: Vec<LogEntry>) {
         self.feed.reading.remove(&fetch.from.0);
         let raft = &mut self.raw.raft;
@@ -184,7 +189,7 @@ impl<Io: LogIo> Core<Io> {
             if next > from {
                 self.feed.sent.insert(id, from);
                 if next <= raft.raft_log.last_index() {
-                    // Nothing is sent twice: this asks for what follows, or takes it from memory.
+                    // Not a duplicate: this requests the next batch, or sends it from memory.
                     raft.send_append(id);
                 }
             }

@@ -1,10 +1,10 @@
-//! How changes of the membership stand in the log, and how raft takes them.
+//! Encodes membership changes as log entries and passes them to Raft.
 //!
-//! An entry of raft's kind holds a ConfChangeV2, because raft-rs looks into it on the leader; our own entry stands in its
-//! context. Raft makes one such entry by itself, an empty one, which leaves a joint configuration.
+//! A change is stored as a `ConfChangeV2`, because raft-rs inspects it on the leader. Conclave's entry is in its
+//! context. Raft itself creates an empty one to leave a joint configuration.
 //!
-//! What becomes of the change is decided when it is applied, by the state; only then is raft told. It computes the same
-//! configuration once more, and a difference stops the process: it would mean two majorities that do not meet.
+//! The state machine decides a change's outcome at apply time, and only then is Raft notified. Raft recomputes the
+//! configuration, and a mismatch stops the process, since it could allow two disjoint majorities.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
@@ -22,10 +22,10 @@ use crate::{
     types::{LogIndex, MemberId},
 };
 
-/// A learner is ready for a vote when it has so much of what the leader has, in hundredths: etcd's rule.
+/// Percentage of the leader's log that a learner needs for promotion, as in etcd.
 const READY_PERCENT: u128 = 90;
 
-/// What the command asks of raft; None: nothing.
+/// Returns the configuration change that the command requests, if any.
 pub(in crate::node) fn asked(command: &Kind) -> Option<Change> {
     match command {
         Kind::MemberAdd(r) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(r.id))),
@@ -38,10 +38,11 @@ pub(in crate::node) fn asked(command: &Kind) -> Option<Change> {
     }
 }
 
-/// Our entry, out of one of raft's kind; None: raft's own, which leaves a joint configuration.
+/// Extracts Conclave's entry from a `ConfChangeV2`. Returns `None` for Raft's own entry that leaves a joint
+/// configuration.
 ///
 /// # Errors
-/// If the bytes are none.
+/// Fails if the bytes are not a `ConfChangeV2`.
 pub fn unwrap_change(data: &[u8]) -> Result<Option<Bytes>, String> {
     let mut change = eraftpb::ConfChangeV2::default();
     change.merge_from_bytes(data).map_err(|error| error.to_string())?;
@@ -74,20 +75,20 @@ fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
     out
 }
 
-/// A planted defect takes changes that have to wait.
+/// Returns whether an active mutant accepts changes too early.
 fn is_hasty() -> bool {
     mutants::is(Mutant::TwoChanges) || mutants::is(Mutant::ChangeBeforeOwnTerm)
 }
 
-/// In the one form that is stored.
+/// Encodes a configuration in the canonical stored form.
 fn stored(state: &eraftpb::ConfState) -> Bytes {
     let bytes = state.write_to_bytes().expect("a message without required fields encodes");
     Configuration::decode(&bytes).expect("raft writes what can be read").encode()
 }
 
 impl<Io: LogIo> Core<Io> {
-    /// Whether a change may be proposed: none before an entry of this term is committed (a leader might not know of an
-    /// earlier change that is), none while another one is under way.
+    /// Returns whether a change may be proposed. No other change may be pending, and an entry of this term must be
+    /// committed, or the leader might not know that an earlier change is committed.
     pub(in crate::node) fn may_change(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader
@@ -97,7 +98,7 @@ impl<Io: LogIo> Core<Io> {
             && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
 
-    /// Proposes the change with our entry in it. False: raft does not take it now.
+    /// Proposes the change with `data` as its context. Returns `false` if Raft rejects it for now.
     #[must_use]
     pub(in crate::node) fn propose_change(&mut self, change: Change, data: Bytes) -> bool {
         let mut wrapped = to_raft(change);
@@ -116,15 +117,15 @@ impl<Io: LogIo> Core<Io> {
         self.raw.raft.step(message).is_ok()
     }
 
-    /// A change was applied. What raft's configuration is now, and who should stand for election because this leader is
-    /// no voter any more.
+    /// Passes an applied change to Raft. Returns the new configuration and, if this leader is no longer a voter, the
+    /// member that should campaign.
     pub(in crate::node) fn reconfigure(
         &mut self,
         change: Change,
         lives: impl Fn(MemberId) -> bool,
     ) -> (Bytes, Option<MemberId>) {
         let leading = self.raw.raft.state == StateRole::Leader;
-        // Afterwards raft knows nothing of progress any more.
+        // Choose first, while Raft still has the followers' progress.
         let successor = if leading { self.best_successor(lives) } else { None };
         let state = self
             .raw
@@ -132,7 +133,7 @@ impl<Io: LogIo> Core<Io> {
             .expect("raft and the state agree on what may become of a configuration");
         let mut heir = None;
         if leading && !self.raw.raft.promotable() {
-            // raft-rs would go on leading, and end the process when it looks for its own progress.
+            // raft-rs would keep leading, and panic when it looks up its own progress.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
             heir = successor.filter(|successor| state.voters.contains(&successor.0));
@@ -141,7 +142,7 @@ impl<Io: LogIo> Core<Io> {
         (stored(&state), heir)
     }
 
-    /// What is known of each member; nothing if this one does not lead.
+    /// Returns each member's progress, or `None` if this member is not the leader.
     pub(in crate::node) fn progress(&self, lives: impl Fn(MemberId) -> bool) -> Option<Survey> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
@@ -166,17 +167,17 @@ impl<Io: LogIo> Core<Io> {
         Some(Survey { last: self.last_index(), commit: LogIndex(raft.raft_log.committed), members })
     }
 
-    /// What a member says of itself.
+    /// Records whether a member reports that it is installing a snapshot.
     pub(super) fn note_installing(&mut self, member: MemberId, installing: bool) {
         let known = self.raw.raft.prs();
         self.installing.retain(|other| *other != member && known.get(other.0).is_some());
         self.installing.extend(installing.then_some(member));
     }
 
-    /// Whether a member has enough of the log to vote; None: this leader knows nothing of it.
+    /// Returns whether a member is ready to vote, or `None` if the leader does not track it.
     ///
-    /// One that puts an archive in has all that the archive covers, but takes few entries or none until that is done. A quorum that
-    /// needed it would wait as long (`docs/decisions/membership.md`).
+    /// A member installing a snapshot appears caught up, but accepts few or no entries until done. A quorum that needed
+    /// it would stall (`docs/decisions/membership.md`).
     pub(in crate::node) fn is_ready(&self, member: MemberId) -> Option<bool> {
         let raft = &self.raw.raft;
         let (theirs, ours) = (raft.prs().get(member.0)?.matched, raft.prs().get(raft.id)?.matched);
@@ -184,7 +185,7 @@ impl<Io: LogIo> Core<Io> {
     }
 }
 
-/// Sets what only the leader knows.
+/// Fills in the learner's readiness, which only the leader knows.
 pub(in crate::node) fn with_readiness(
     mut entry: entry::Entry,
     ready: impl Fn(MemberId) -> Option<bool>,
@@ -220,7 +221,7 @@ mod tests {
         tracker.apply_conf(configuration, changes, 1);
     }
 
-    /// Whatever leads somewhere here leads to the same place in raft-rs.
+    /// Every change that `Configuration` accepts gives the same result in raft-rs.
     #[test]
     fn libraries_agree() {
         let (mut taken, mut joint) = (0, 0);
@@ -255,7 +256,7 @@ mod tests {
         let mut wrapped = to_raft(Change::Voter(MemberId(3)));
         wrapped.context = Bytes::from_static(b"entry");
         let bytes = wrapped.write_to_bytes().expect("encodes");
-        // Kept on disks: raft's ConfChangeV2 with one change and our entry as its context.
+        // On-disk format: a `ConfChangeV2` with one change and the entry as its context.
         assert_eq!(bytes, b"\x12\x02\x10\x03\x1a\x05entry");
         assert_eq!(unwrap_change(&bytes), Ok(Some(Bytes::from_static(b"entry"))));
         assert_eq!(unwrap_change(b""), Ok(None));

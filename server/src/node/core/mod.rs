@@ -1,15 +1,12 @@
-//! Raft, behind our own types. This file is the only one that names raft-rs's `RawNode`, and no type of that crate
-//! leaves this folder.
+//! Wraps raft-rs in Conclave's own types. Only this file names `RawNode`, and no raft-rs type leaves this module.
 //!
-//! The order of calls that raft-rs demands (take a `Ready`, make its entries readable, `advance_append_async`, report
-//! its number once it is durable) is kept in [`Core::take`] and [`Core::persisted`], so nobody else can get it wrong.
+//! [`Core::take`] and [`Core::persisted`] encapsulate the call order that raft-rs requires: take a `Ready`, make its
+//! entries readable, call `advance_append_async`, and report its number once it is durable.
 //!
-//! *Randomness.* raft-rs draws election timeouts from the thread's generator. Whenever a call may have made it draw, the
-//! value is replaced by one from our own seeded generator: a seed decides a whole simulated run.
-
+//! raft-rs draws election timeouts from the thread's random generator. Each such value is replaced with one from a
+//! seeded generator, so that the seed determines a simulated run.
 //!
-//! *Whatever comes in, raft-rs goes on.* It asserts much about what its peers say; `admit` keeps from it what would break
-//! an assertion.
+//! No peer message may crash raft-rs: `admit` rejects those that would violate its assertions.
 
 mod admit;
 mod contracts;
@@ -45,15 +42,15 @@ use crate::{
 
 /// Largest append message, in bytes of entries. raft-rs's default would send one entry per message.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
-/// Append messages on their way to one follower; with the size above at most 64 MiB of them.
+/// Maximum in-flight append messages per follower, for at most 64 MiB in total.
 const MAX_INFLIGHT_MESSAGES: usize = 64;
-/// What a leader holds without a commit before it refuses proposals: above what all members together may have in
-/// flight (see `waiters`), so that it is a last fence and not a queue limit.
+/// Uncommitted bytes at which a leader rejects proposals. A last resort: it exceeds the in-flight limits of all members
+/// combined (see `waiters`).
 const MAX_UNCOMMITTED_BYTES: u64 = 512 << 20;
-/// Committed entries handed out at once; the rest comes with the next step, so that one step stays short.
+/// Maximum bytes of committed entries returned per step, to keep steps short.
 const MAX_COMMITTED_BYTES: u64 = 8 << 20;
 
-/// How this member takes part, in ticks.
+/// This member's Raft settings. Times are in ticks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CoreConfig {
     pub(super) member: MemberId,
@@ -64,18 +61,18 @@ pub(super) struct CoreConfig {
     pub(super) seed: u64,
 }
 
-/// What the disk held when the member started, already clamped to what fits together (see `recovery`).
+/// The Raft state found on disk at start-up, clamped to be consistent (see `recovery`).
 #[derive(Clone, Debug)]
 pub struct RaftStart {
     pub hard_state: HardState,
     pub applied: LogIndex,
-    /// Counts the starts of this member: the epoch of its raft log.
+    /// This member's boot count, which is the epoch of its Raft log.
     pub life: u64,
-    /// As [`first_conf_state`] made it, or a later change of it.
+    /// The encoded membership, from [`first_conf_state`] or a later change.
     pub conf_state: Vec<u8>,
 }
 
-/// Where raft stands.
+/// This member's Raft status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     pub term: Term,
@@ -87,8 +84,8 @@ pub struct Standing {
     /// This member is the only voter of the applied configuration.
     pub sole: bool,
     pub commit: LogIndex,
-    /// An entry of this term is known to be committed: only now does the leader's commit index mean anything to a reader,
-    /// and before it answers none.
+    /// An entry of this term is known to be committed. Until then the leader's commit index may be stale, so it serves
+    /// no reads.
     pub term_committed: bool,
 }
 
@@ -98,14 +95,14 @@ pub(super) struct Taken {
     pub(super) number: u64,
     pub(super) entries: Vec<LogEntry>,
     pub(super) hard_state: Option<HardState>,
-    /// Term, vote or entries changed; if not, the hard state is a mere commit index.
+    /// The term, vote or entries changed. Otherwise the hard state only updates the commit index.
     pub(super) must_sync: bool,
     pub(super) send: Vec<Message>,
-    /// Made by a follower or candidate: may promise what is not durable before this step is.
+    /// Messages of a follower or candidate, which must not be sent until this step is durable.
     pub(super) held: Vec<Message>,
     pub(super) committed: Vec<LogEntry>,
     pub(super) reads: Vec<(Bytes, LogIndex)>,
-    /// Raft took this archive; the entries begin behind it.
+    /// A snapshot that Raft accepted. The entries start after it.
     pub(super) archive: Option<ArchiveMeta>,
 }
 
@@ -113,10 +110,10 @@ pub(super) struct Core<Io: LogIo> {
     raw: RawNode<Storage<Io>>,
     rng: ChaCha8Rng,
     drawn_for: (u64, StateRole),
-    /// Its leader is gone, and it has not stood for election since.
+    /// The leader is known to be gone, and this member has not campaigned since.
     hurried: bool,
     feed: Feed,
-    /// Members that said last that they put an archive in.
+    /// Members that last reported that they are installing a snapshot.
     installing: BTreeSet<MemberId>,
     /// Index of the last committed entry that was handed out, and of the last configuration change among those.
     handed_out: u64,
@@ -125,7 +122,7 @@ pub(super) struct Core<Io: LogIo> {
     pub(super) fenced: bool,
 }
 
-/// Raft's membership as stored bytes, when a cluster begins.
+/// Encodes the Raft membership of a new cluster.
 #[must_use]
 pub fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
     convert::first_conf_state(voters)
@@ -145,23 +142,23 @@ impl<Io: LogIo> Core<Io> {
             check_quorum: true,
             pre_vote: config.pre_vote,
             read_only_option: ReadOnlyOption::Safe,
-            // raft-rs 0.7.0 must not merge appends: entries that go back behind a rejection are put into an empty append
-            // that waits for the same follower and names a later index. The follower then acknowledges entries that
-            // nobody has, and the leader counts them (simulator, seed 100; invariant R3 looks at each append).
+            // Batching is unsafe in raft-rs 0.7.0. Entries resent after a rejection can be merged into a queued empty
+            // append with a later index. The follower then acknowledges nonexistent entries, and the leader counts them
+            // (simulator seed 100; invariant R3 checks each append).
             batch_append: false,
             max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..raft::Config::default()
         };
-        // raft-rs tells of its steps through slog. What an operator needs of it (leader, term, commit) is in the
-        // standing and is logged where it changes, so its own lines are dropped.
+        // Discard raft-rs's slog output. The leader, term and commit index are in `Standing` and are logged where they
+        // change.
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&raft_config, Storage::new(reader, state, config.feed.keep_bytes), &logger)
             .map_err(|error| format!("raft does not start: {error}"))?;
         let mut core = Self {
             raw,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
-            // No such pair exists, so that the first look draws.
+            // An impossible pair, so that the first `draw` takes effect.
             drawn_for: (u64::MAX, StateRole::Leader),
             hurried: false,
             installing: BTreeSet::new(),
@@ -175,7 +172,7 @@ impl<Io: LogIo> Core<Io> {
         Ok(core)
     }
 
-    /// Every reset of raft's election timer changes term or role.
+    /// Redraws the election timeout if Raft reset its timer, which always changes the term or role.
     fn draw(&mut self) {
         let now = (self.raw.raft.term, self.raw.raft.state);
         if now != self.drawn_for {
@@ -183,11 +180,11 @@ impl<Io: LogIo> Core<Io> {
             let raft = &mut self.raw.raft;
             let least = raft.election_timeout();
             let mut rest = self.rng.random_range(0..least);
-            // If the first election behind a leader that is gone is split, the second one does not wait for a whole timeout either.
+            // If the first election after losing the leader splits the vote, retry without waiting a full timeout.
             if self.hurried && raft.state == StateRole::Candidate {
                 (raft.election_elapsed, rest) = (least, least / 5 + rest / 4 + 1);
             }
-            // Asking for pre-votes is not yet that first election.
+            // The pre-vote phase does not count as that first election.
             self.hurried &= raft.state == StateRole::PreCandidate;
             raft.set_randomized_election_timeout(stands_at(least, rest, least));
         }
@@ -204,9 +201,10 @@ impl<Io: LogIo> Core<Io> {
         self.send_lost_pieces_again();
     }
 
-    /// This follower need not wait for its leader any longer, nor refuse its vote to others for the leader's sake. Only
-    /// patience is given up: who is elected, and by whom, is decided as ever, and a member that is alone with its belief
-    /// gets no answer to its PreVote from those that still hear the leader (thesis, 9.6). So without PreVote it waits.
+    /// Makes this follower stop waiting for its leader and stop rejecting votes on its behalf.
+    ///
+    /// Only timing changes, not the election rules. If this member is mistaken, peers that still hear the leader ignore
+    /// its PreVote (Raft thesis, 9.6). Without PreVote, this does nothing.
     pub(super) fn leader_is_gone(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Follower || !raft.pre_vote {
@@ -215,15 +213,15 @@ impl<Io: LogIo> Core<Io> {
         self.hurried = true;
         let least = raft.election_timeout();
         raft.election_elapsed = raft.election_elapsed.max(least);
-        // All followers come here at nearly the same time, and two that stand at once get half of the votes each: the
-        // quarter of a timeout is 25 ticks by default, and an election takes one or two.
+        // All followers get here at about the same time, so randomize to avoid a split vote. A quarter of a timeout is
+        // 25 ticks by default, and an election takes one or two.
         let rest = self.rng.random_range(1..=(least / 4).max(2));
         let ticks = stands_at(raft.election_elapsed, rest, least);
         raft.set_randomized_election_timeout(ticks);
     }
 
-    /// Of the first timeout only the random part and two heartbeats are waited for. A leader that there is will be heard of
-    /// within them; if not, a PreVote disturbs nobody who hears it.
+    /// Shortens the first election timeout to its random part plus two heartbeats. An existing leader should make
+    /// contact by then, and a PreVote does not disrupt its followers.
     pub(super) fn come_early(&mut self) {
         let raft = &mut self.raw.raft;
         raft.election_elapsed = raft.election_timeout().saturating_sub(2 * raft.heartbeat_timeout());
@@ -231,15 +229,15 @@ impl<Io: LogIo> Core<Io> {
 
     /// Stands for election without waiting for the timeout.
     pub(super) fn campaign(&mut self) {
-        // The only error there is says that raft dropped a proposal, and this is none.
+        // The only possible error is a dropped proposal, which does not apply here.
         let _ = self.raw.campaign();
         self.draw();
     }
 
-    /// Whether a message may be looked at at all.
+    /// Checks whether a peer message may be processed.
     ///
     /// # Errors
-    /// Says why not.
+    /// Returns the reason for rejecting it.
     pub(super) fn admit(&self, message: &Message) -> Result<(), &'static str> {
         let raft = &self.raw.raft;
         let facts = admit::Facts {
@@ -254,15 +252,15 @@ impl<Io: LogIo> Core<Io> {
         admit::refuse(facts, message).map_or(Ok(()), Err)
     }
 
-    /// A message that [`Core::admit`] let in.
+    /// Processes a message accepted by [`Core::admit`].
     pub(super) fn step(&mut self, mut message: Message) {
         if message.kind == MessageKind::TimeoutNow && !self.may_campaign() {
             // The leader repeats the request after each heartbeat.
             return;
         }
-        // A leader says so when it counts on entries that this member has lost: a batch that no mark named before the
-        // power failed. What it says of them cannot be acted upon, and raft-rs would end the process. That it lives is
-        // true all the same; and when this member's next hello tells it what is there, it sends the rest again.
+        // The leader assumes entries that this member lost, such as a batch above the sync watermark at a power
+        // failure. raft-rs would panic on that commit index, so keep only the liveness signal. The leader resends the
+        // entries after the next handshake reports the log's end.
         if message.kind == MessageKind::Heartbeat && message.commit > self.last_index() {
             message.commit = LogIndex(0);
         }
@@ -274,7 +272,7 @@ impl<Io: LogIo> Core<Io> {
         }
         let sent = self.raw.raft.msgs.len();
         let is_read = message.kind == MessageKind::ReadIndex;
-        // Raft refuses messages from strangers, who are no members any more: there is nobody to tell.
+        // Raft rejects messages from former members, which need no response.
         if let Some(message) = convert::message_in(message) {
             let _ = self.raw.step(message);
         }
@@ -284,13 +282,13 @@ impl<Io: LogIo> Core<Io> {
         self.draw();
     }
 
-    /// A member says where its log ends. If this leader counted on more, the rest was lost with the member's disk.
+    /// Handles a peer's report of its last index. If this leader expected more, the peer's disk lost the rest.
     pub(super) fn peer_offers(&mut self, member: MemberId, last: LogIndex) {
         self.entry_is_missing(member, last.next(), last);
     }
 
-    /// A member that this leader may know nothing of has a log again, which ends at `last`: raft tries there first, and not
-    /// at entries that it would need an archive for. It is a guess like any other of raft's; a wrong one is rejected.
+    /// Makes Raft probe a recovered peer at `last`, the end of its new log, instead of at an index that would need a
+    /// snapshot. Like any probe, a wrong one is rejected.
     pub(super) fn peer_resumes(&mut self, member: MemberId, last: LogIndex) {
         let raft = &mut self.raw.raft;
         let ours = raft.raft_log.last_index();
@@ -305,16 +303,17 @@ impl<Io: LogIo> Core<Io> {
         }
     }
 
-    /// A member knows of a later term than this one's: whoever leads follows.
+    /// Adopts a peer's later term, stepping down if this member leads.
     pub(super) fn defer_to(&mut self, member: MemberId, term: Term) {
         let me = MemberId(self.raw.raft.id);
-        // Of all that raft takes from a later term it means the least.
+        // This message kind has the fewest effects besides the term change.
         self.step(Message::new(MessageKind::HeartbeatResponse, member, me, term));
     }
 
-    /// A member does not hold the entry at `missing`, and proposes to go on behind `hint`. If it once acknowledged that
-    /// entry, raft takes the word for an old one and waits for ever, so raft begins anew with that member. Where it *was*
-    /// an old word that costs one exchange: `matched` may always be too low.
+    /// Handles a peer that lacks entry `missing` and suggests resuming after `hint`.
+    ///
+    /// If the peer had acknowledged that entry, Raft would ignore the report as stale and wait forever, so its progress
+    /// is reset. A report that really is stale costs one round trip, since a low `matched` is always safe.
     fn entry_is_missing(&mut self, member: MemberId, missing: LogIndex, hint: LogIndex) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Leader || member.0 == raft.id {
@@ -332,33 +331,33 @@ impl<Io: LogIo> Core<Io> {
         }
     }
 
-    /// What was sent to the member may be lost: raft goes on from what it is known to have.
+    /// Reports that messages to the member may be lost. Raft resumes from its match index.
     pub(super) fn unreachable(&mut self, member: MemberId) {
         self.raw.report_unreachable(member.0);
     }
 
-    /// Whether raft took an archive that was not handed out yet.
+    /// Returns whether Raft accepted a snapshot that [`Core::take`] has not yet returned.
     pub(super) fn has_taken_archive(&self) -> bool {
         self.raw.snap().is_some()
     }
 
-    /// The archive that is held open for a follower, or none any more.
+    /// Sets or clears the snapshot held open for a follower.
     pub(super) fn offer_archive(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
         self.raw.mut_store().offer(to, archive);
     }
 
-    /// Followers that need an archive, asked for since the last call.
+    /// Returns the followers for which Raft requested a snapshot since the last call.
     pub(super) fn take_wanted_archives(&mut self) -> Vec<MemberId> {
         self.raw.mut_store().take_wanted()
     }
 
-    /// Whether the follower got the archive that raft sent it to.
+    /// Reports whether the follower received its snapshot.
     pub(super) fn archive_sent(&mut self, to: MemberId, ok: bool) {
         let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to.0, status);
     }
 
-    /// What each other member is known to hold, as far as this leader knows.
+    /// Returns each peer's match index. Empty unless this member leads.
     pub(super) fn matched(&self) -> impl Iterator<Item = (MemberId, LogIndex)> + '_ {
         let raft = &self.raw.raft;
         let leading = raft.state == StateRole::Leader;
@@ -366,8 +365,8 @@ impl<Io: LogIo> Core<Io> {
         others.map(|(id, progress)| (MemberId(*id), LogIndex(progress.matched)))
     }
 
-    /// All of them in one message, so that the log gets them as one batch. False: raft takes none now (no leader is
-    /// known, leadership is being handed over, or too much is uncommitted).
+    /// Proposes the commands in one message, so that they are logged as one batch. Returns `false` if no leader is
+    /// known, leadership is being transferred, or too much is uncommitted.
     #[must_use]
     pub(super) fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> bool {
         let entries: Vec<_> = commands.map(|data| eraftpb::Entry { data, ..eraftpb::Entry::default() }).collect();
@@ -386,7 +385,8 @@ impl<Io: LogIo> Core<Io> {
         self.ask_only_voters(sent);
     }
 
-    /// Raft sends the heartbeats of a round, which stand behind `sent` other messages, to learners too. Their answers count for nothing.
+    /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at
+    /// position `sent`.
     fn ask_only_voters(&mut self, sent: usize) {
         let raft = &mut self.raw.raft;
         if raft.prs().conf().learners().is_empty() {
@@ -400,29 +400,28 @@ impl<Io: LogIo> Core<Io> {
         raft.msgs.append(&mut round);
     }
 
-    /// Begins to hand leadership over. Raft gives up after an election timeout.
+    /// Starts a leadership transfer. Raft aborts it after an election timeout.
     pub(super) fn transfer_leader(&mut self, to: MemberId) {
-        // A follower would pass it on to its leader; only the leader's own shell decides this.
+        // A follower would forward the request, but only the leader may start a transfer.
         if self.raw.raft.state == StateRole::Leader {
             self.raw.transfer_leader(to.0);
             self.draw();
         }
     }
 
-    /// Leadership is being handed over: raft takes no proposals.
+    /// Returns whether a leadership transfer is in progress, during which Raft rejects proposals.
     pub(super) fn transferring(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Leadership is being handed over to the member, which has all that it needs.
+    /// Returns whether `member` is the transferee and has caught up.
     pub(super) fn awaits_takeover_by(&self, member: MemberId) -> bool {
         let raft = &self.raw.raft;
         let matched = || raft.prs().get(member.0).is_some_and(|them| them.matched == raft.raft_log.last_index());
         raft.state == StateRole::Leader && raft.lead_transferee == Some(member.0) && matched()
     }
 
-    /// The voter among the others that has the most of the log, of those that `lives` names; of equals the one with the
-    /// lowest id, because a seed decides a run.
+    /// Returns the other live voter with the highest match index. Ties go to the lowest ID, for determinism.
     pub(super) fn best_successor(&self, lives: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let progress = self.raw.raft.prs();
         let voters = self.peers().filter(|(member, votes)| *votes && lives(*member)).map(|(member, _)| member);
@@ -437,7 +436,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.raft.prs().get(member.0).is_some()
     }
 
-    /// The members of the applied configuration but this one, with a vote or without.
+    /// Returns the other members of the applied configuration, and whether each is a voter.
     pub(super) fn peers(&self) -> impl Iterator<Item = (MemberId, bool)> + '_ {
         let raft = &self.raw.raft;
         let voters = raft.prs().conf().voters();
@@ -489,7 +488,7 @@ impl<Io: LogIo> Core<Io> {
         self.raw.has_ready()
     }
 
-    /// What raft wants done now, if anything.
+    /// Returns Raft's pending work, if any.
     pub(super) fn take(&mut self) -> Option<Taken> {
         if !self.raw.has_ready() {
             return None;
@@ -523,7 +522,8 @@ impl<Io: LogIo> Core<Io> {
     }
 }
 
-/// An append without entries only tells how much is committed; the next one to the same member does so as well.
+/// Drops each empty append that precedes another append to the same member, since the later one also carries the commit
+/// index.
 fn without_overtaken(mut messages: Vec<Message>) -> Vec<Message> {
     let mut later = Vec::new();
     let mut kept = Vec::with_capacity(messages.len());
@@ -540,8 +540,8 @@ fn without_overtaken(mut messages: Vec<Message>) -> Vec<Message> {
     kept
 }
 
-/// After how many ticks in all a follower stands that waited for `elapsed` of them and is to wait for `rest` more. Raft-rs
-/// ends the process over a time-out of twice the least one: whoever waited for nearly that long stands at the next tick.
+/// Returns the election timeout that expires `rest` ticks after `elapsed`. Capped below twice the minimum timeout, at
+/// which raft-rs panics.
 fn stands_at(elapsed: usize, rest: usize, least: usize) -> usize {
     (elapsed + rest).min(2 * least - 1)
 }
@@ -550,7 +550,7 @@ fn stands_at(elapsed: usize, rest: usize, least: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// A follower that had waited for 195 of 200 ticks ended its process when it missed its leader (simulator, seed 10057).
+    /// A follower must not panic if it loses its leader after 195 of 200 ticks (simulator seed 10057).
     #[test]
     fn patience_is_never_as_long_as_raft_forbids() {
         for (elapsed, rest, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {

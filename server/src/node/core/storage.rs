@@ -1,8 +1,8 @@
-//! What raft reads: new entries from memory, older ones from the log on disk.
+//! Implements Raft's storage: recent entries come from memory, older ones from the log on disk.
 //!
-//! Raft must be able to read an entry from the moment it handed it out, which is before the log thread has written it
-//! (`advance_append_async`). So entries live here until they are both persisted and applied; nothing younger than that
-//! is ever looked up on disk, where a tail that was replaced may still stand.
+//! With `advance_append_async`, Raft must be able to read an entry before the log thread has written it. Entries
+//! therefore stay in memory until both persisted and applied. Newer ones are never read from disk, which may still hold
+//! an overwritten tail.
 
 use std::{
     cell::RefCell,
@@ -21,23 +21,23 @@ use crate::{
 
 pub(super) struct Storage<Io: LogIo> {
     reader: LogReader<Io>,
-    /// So much of what is applied stays in memory for followers that are a little behind.
+    /// Bytes of applied entries kept in memory for slightly lagging followers.
     keep_bytes: usize,
     start: RaftState,
-    /// Consecutive, up to the last entry there is. Its first index is where memory takes over from disk.
+    /// Consecutive entries up to the end of the log. Earlier ones are read from disk.
     recent: VecDeque<eraftpb::Entry>,
     recent_first: u64,
     recent_bytes: usize,
-    /// The entry behind which an archive lets the log begin, from the moment raft took it: the log thread has yet to
-    /// forget what is in front.
+    /// Index and term of the last accepted snapshot. The log starts after it, even before the log thread discards
+    /// earlier entries.
     behind: (u64, u64),
-    /// Archives that are held open for followers.
+    /// Snapshots held open, by follower.
     archives: BTreeMap<u64, ArchiveMeta>,
-    /// Followers for which raft asked for an archive that is not there.
+    /// Followers for which Raft requested a snapshot that is not open.
     wanted: RefCell<BTreeSet<u64>>,
-    /// Where raft asked for entries on disk, to send them; at most one place a follower.
+    /// Start indexes of on-disk entries that Raft wants to send, at most one per follower.
     asked: RefCell<BTreeSet<u64>>,
-    /// Entries that were read for it, by the first of them.
+    /// Batches read for those requests, by first index.
     fetched: RefCell<BTreeMap<u64, Vec<eraftpb::Entry>>>,
 }
 
@@ -59,7 +59,7 @@ impl<Io: LogIo> Storage<Io> {
         }
     }
 
-    /// Raft took an archive: there is nothing in front of its end any more.
+    /// Restarts the log after a snapshot that Raft accepted.
     pub(super) fn begin_behind(&mut self, index: LogIndex, term: Term) {
         assert!(index.0 > self.behind.0, "archives only lead forward");
         self.behind = (index.0, term.0);
@@ -68,7 +68,7 @@ impl<Io: LogIo> Storage<Io> {
         self.recent_first = index.0 + 1;
     }
 
-    /// An archive is held open for the follower; None: not any more.
+    /// Sets or clears the snapshot held open for a follower.
     pub(super) fn offer(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
         match archive {
             Some(archive) => drop(self.archives.insert(to.0, archive)),
@@ -76,32 +76,32 @@ impl<Io: LogIo> Storage<Io> {
         }
     }
 
-    /// Followers that need an archive, asked for since the last call.
+    /// Returns the followers for which Raft requested a snapshot since the last call.
     pub(super) fn take_wanted(&mut self) -> Vec<MemberId> {
         std::mem::take(self.wanted.get_mut()).into_iter().map(MemberId).collect()
     }
 
-    /// Where raft asked for entries on disk, since the last call.
+    /// Returns the start indexes of on-disk entries requested since the last call.
     pub(super) fn take_asked(&mut self) -> BTreeSet<u64> {
         std::mem::take(self.asked.get_mut())
     }
 
-    /// The question stands.
+    /// Keeps a request pending.
     pub(super) fn ask(&mut self, from: u64) {
         self.asked.get_mut().insert(from);
     }
 
-    /// For the next time when raft asks for what begins at `from`.
+    /// Stores a batch for Raft's next read at `from`.
     pub(super) fn put_fetched(&mut self, from: u64, entries: Vec<eraftpb::Entry>) {
         self.fetched.get_mut().insert(from, entries);
     }
 
-    /// Forgets what was read for nobody.
+    /// Drops the fetched batches that no follower is waiting for.
     pub(super) fn keep_fetched(&mut self, waited_for: impl Fn(u64) -> bool) {
         self.fetched.get_mut().retain(|from, _| waited_for(*from));
     }
 
-    /// From here on entries are in memory.
+    /// Returns the first index held in memory.
     pub(super) fn in_memory_from(&self) -> u64 {
         self.recent_first
     }
@@ -110,7 +110,7 @@ impl<Io: LogIo> Storage<Io> {
         self.recent_first + self.recent.len() as u64 - 1
     }
 
-    /// Takes what raft handed out as new. An index that is there already is replaced with all that follows it.
+    /// Appends new entries from Raft, replacing any existing entries from their first index on.
     pub(super) fn append(&mut self, entries: Vec<eraftpb::Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(first <= self.last() + 1, "raft left a gap in front of entry {first}");
@@ -130,7 +130,7 @@ impl<Io: LogIo> Storage<Io> {
         }
     }
 
-    /// Forgets what is safe on disk and applied, but for a short stretch.
+    /// Evicts persisted and applied entries while more than `keep_bytes` are in memory.
     pub(super) fn forget(&mut self, persisted: u64, applied: u64) {
         let safe = persisted.min(applied);
         while self.recent_bytes > self.keep_bytes && self.recent_first <= safe {
@@ -155,7 +155,7 @@ fn other(error: ReadError) -> raft::Error {
     raft::Error::Store(match error {
         ReadError::Cut => StorageError::Compacted,
         ReadError::Unavailable => StorageError::Unavailable,
-        // Raft panics on any other error, which stops the process: a log that cannot be read is the end.
+        // Raft panics on this error, as intended: an unreadable log is fatal.
         ReadError::Failed(_) | ReadError::Rotten(_) => StorageError::Other(Box::new(error)),
     })
 }
@@ -236,10 +236,10 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         Ok(self.last())
     }
 
-    /// Only what is held open for this very follower. Raft asks again at the next heartbeat.
+    /// Returns only a snapshot opened for this follower. If there is none, Raft retries at the next heartbeat.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         let first = self.reader.first_index().0;
-        // An archive from behind which the log was cut since would lead nowhere.
+        // A snapshot is useless if the log after it has been truncated.
         let good = |archive: &&ArchiveMeta| archive.index.0 >= request_index && archive.index.0 + 1 >= first;
         if let Some(snapshot) = self.archives.get(&to).filter(good).and_then(snapshot_in) {
             return Ok(snapshot);

@@ -1,7 +1,8 @@
-//! The file `members`: where the others were when this member last knew. A first line `conclave-members FORMAT CRC32C`, then JSON.
+//! The `members` file, which caches the last known peer addresses. It has a first line `conclave-members FORMAT
+//! CRC32C`, then JSON.
 //!
-//! The state has the same. This is for a member that has lost its state, and has to ask somebody for one. It promises nothing:
-//! a file that cannot be believed is as good as none.
+//! It duplicates data in the state, so that a member that loses its state can still request a snapshot. It is best
+//! effort: an invalid file is treated as missing.
 
 use std::io;
 
@@ -37,10 +38,10 @@ struct Address {
     learner: bool,
 }
 
-/// Writes the file of a data folder, if there is news.
+/// Writes the file if the membership has changed.
 ///
 /// # Errors
-/// If it cannot be written.
+/// Fails if the file cannot be written.
 pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io::Result<()> {
     let members = roster.members.iter().map(|(id, urls)| Address {
         id: format!("{:x}", id.0),
@@ -55,7 +56,7 @@ pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io:
     }
 }
 
-/// What was noted of this cluster.
+/// Returns the cached members, if the file is valid and belongs to `cluster`.
 #[must_use]
 pub fn noted_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
     let stored = FILE.read::<Stored>(io).ok()??;

@@ -1,7 +1,6 @@
-//! A folder that is being made from an archive, and one whose member becomes another cluster's.
+//! Builds a data directory from a snapshot, or rebootstraps one as a new cluster.
 //!
-//! Both stand under the file `unfinished` from their first change to their last, so neither needs more care than that each
-//! step can be done again.
+//! The `unfinished` marker exists from the first change to the last, so each step only needs to be repeatable.
 
 use std::{
     fs::{self, DirBuilder},
@@ -16,27 +15,27 @@ use super::{
 };
 use crate::node::log::RealIo;
 
-/// The log of a member that became another cluster's; a person may remove it.
+/// Name prefix of the old log after a rebootstrap. An operator may delete it.
 const LOG_ASIDE: &str = "log.aside-";
-/// The log that takes its place, until it is whole.
+/// Name of the replacement log until it is complete.
 const LOG_NEW: &str = "log.new";
-/// Whom a member knew before it became another cluster's.
+/// The known-peers file, which a rebootstrap renames.
 const KNOWN: &str = known::FILE.name;
 const KNOWN_ASIDE: &str = "known-peers.aside-";
 
-/// A locked folder into which an archive is being put.
+/// A locked directory into which a snapshot is being restored.
 #[derive(Debug)]
 pub struct Building {
     folder: Folder,
-    /// There was no such folder.
+    /// Whether this restore created the directory.
     made: bool,
 }
 
 impl Building {
-    /// Whether a member's folder could be made here; nothing is changed.
+    /// Checks, without changing anything, that a data directory can be created at `path`.
     ///
     /// # Errors
-    /// If something is there that is not this program's own unfinished work.
+    /// Fails if the path is occupied by anything other than an unfinished restore.
     pub fn may_begin(path: &Path) -> Result<(), DataDirError> {
         if fs::symlink_metadata(path).is_err() {
             return Ok(());
@@ -53,11 +52,11 @@ impl Building {
         }
     }
 
-    /// Makes the folder if there is none, locks it, and takes away what an unfinished attempt left. From here on no member
-    /// starts in it until [`Building::finish`].
+    /// Creates the directory if needed, locks it and clears any unfinished attempt. No member can start in it until
+    /// [`Building::finish`].
     ///
     /// # Errors
-    /// As [`Building::may_begin`], or if it cannot be written.
+    /// Fails as [`Building::may_begin`] does, or if the directory cannot be written.
     pub fn begin(path: &Path) -> Result<Self, DataDirError> {
         let made = fs::symlink_metadata(path).is_err();
         let building = Self { folder: Folder::open(path)?, made };
@@ -87,7 +86,7 @@ impl Building {
         self.folder.sync()
     }
 
-    /// Takes away everything that may have been made, and nothing else.
+    /// Removes only the files that a restore may have created.
     fn clear(&self) -> Result<(), DataDirError> {
         for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, ARCHIVE]) {
             remove(&self.folder, name)?;
@@ -105,10 +104,10 @@ impl Building {
         self.folder.path.join(KV)
     }
 
-    /// Log and state are whole and durable: the folder is this member's.
+    /// Completes the restore by writing the identity. The log and state must be complete and durable.
     ///
     /// # Errors
-    /// If a file cannot be written; then it is still unfinished.
+    /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn finish(self, identity: &Identity) -> Result<(), DataDirError> {
         let folder = &self.folder;
         for name in [LOG, KV, ARCHIVE] {
@@ -118,7 +117,7 @@ impl Building {
         Unfinished::remove(&folder.io).map_err(|error| folder.failed("finish it", error))
     }
 
-    /// Takes everything away again that was made. What cannot be removed stays unfinished.
+    /// Removes everything that the restore created. If that fails, the directory stays unfinished.
     pub fn abandon(self) {
         let gone = self.clear().is_ok() && Unfinished::remove(&self.folder.io).is_ok();
         if gone && self.made {
@@ -128,11 +127,11 @@ impl Building {
 }
 
 impl DataDir {
-    /// Locks the folder of a member that does not run, which is to become, or is becoming, the only member of a new
-    /// cluster. With it comes what an unfinished attempt decided.
+    /// Locks a stopped member's directory to rebootstrap it as a one-member cluster. Also returns the successor chosen
+    /// by an interrupted attempt.
     ///
     /// # Errors
-    /// See [`DataDirError`]; also if there is no member in it.
+    /// See [`DataDirError`]. Also fails if the directory holds no member.
     pub fn open_to_recover(path: &Path) -> Result<(Self, Option<Successor>), DataDirError> {
         let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "look at it", source };
         fs::metadata(path).map_err(failed)?;
@@ -153,27 +152,27 @@ impl DataDir {
         }
     }
 
-    /// From here on no member starts in the folder until [`DataDir::succeed`].
+    /// Marks the directory as unfinished, so that no member starts in it until [`DataDir::succeed`].
     ///
     /// # Errors
-    /// If it cannot be written; then nothing was begun.
+    /// Fails if the marker cannot be written. Recovery has then not begun.
     pub fn begin_recovery(&self, successor: Successor) -> Result<(), DataDirError> {
         let folder = &self.folder;
         Unfinished::Recover(successor).write(&folder.io).map_err(|error| folder.failed("begin in it", error))
     }
 
-    /// Whether the log that takes the old one's place still has to be made.
+    /// Returns whether the replacement log still has to be created.
     #[must_use]
     pub fn needs_successor_log(&self) -> bool {
         let there = |name: &str| self.folder.path.join(name).is_dir();
-        // The old log goes aside only once the new one is whole.
+        // The old log is renamed only once the new one is complete.
         !there(&self.aside(LOG_ASIDE))
     }
 
-    /// An empty folder for the log that takes the old one's place.
+    /// Creates an empty directory for the replacement log.
     ///
     /// # Errors
-    /// If it cannot be made.
+    /// Fails if it cannot be created.
     pub fn make_successor_log(&self) -> Result<PathBuf, DataDirError> {
         remove(&self.folder, LOG_NEW)?;
         let path = self.folder.path.join(LOG_NEW);
@@ -181,13 +180,13 @@ impl DataDir {
         Ok(path)
     }
 
-    /// State and new log are whole and durable: the folder is the successor's.
+    /// Switches the directory to the successor's identity. The state and new log must be complete and durable.
     ///
-    /// The old log stands under a name that its own incarnation gives, as long as the identity is the old one's; so a
-    /// crash between any two steps leaves them where the next attempt goes on.
+    /// The old log is renamed after its incarnation, and the identity is replaced last, so a retry can resume after a
+    /// crash at any step.
     ///
     /// # Errors
-    /// If a file cannot be written; then it is still unfinished.
+    /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
         let folder = &self.folder;
         if self.identity.incarnation != identity.incarnation {
@@ -205,7 +204,7 @@ impl DataDir {
                 fs::rename(folder.path.join(KNOWN), folder.path.join(self.aside(KNOWN_ASIDE))).map_err(failed)?;
             }
             known::FILE.names().try_for_each(|name| remove(folder, name))?;
-            // Of the old cluster, if there is any; nothing in it is a promise of the new one.
+            // Any staged snapshot belongs to the old cluster.
             remove(folder, ARCHIVE)?;
             DirBuilder::new().mode(MODE).create(self.archive_dir()).map_err(failed)?;
             folder.sync()?;

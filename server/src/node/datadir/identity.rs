@@ -1,6 +1,7 @@
-//! The file `identity`: a first line `conclave-data FORMAT CRC32C`, then JSON for people and tools to read.
+//! The `identity` file: a first line `conclave-data FORMAT CRC32C`, then human-readable JSON.
 //!
-//! The format number covers the whole data folder and is read before anything else, so that an older version stops before it misreads a newer layout.
+//! The format number covers the whole data directory and is read first, so that an older version stops before it
+//! misreads a newer layout.
 
 use std::{io, path::Path};
 
@@ -15,7 +16,7 @@ use crate::{
     types::{ClusterId, MemberId},
 };
 
-/// Format of the data folder that this version writes; it reads this one only, as there was none before it.
+/// The data directory format that this version reads and writes. There is no earlier one.
 pub const FORMAT: u32 = 1;
 pub(super) const FILE: Sealed = Sealed {
     name: "identity",
@@ -26,14 +27,15 @@ pub(super) const FILE: Sealed = Sealed {
     max_bytes: 64 * 1024,
 };
 
-/// Who a member is.
+/// A member's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub member: MemberId,
-    /// Drawn at random when the folder is founded. Files that carry another one come from another life or member.
+    /// Chosen at random when the directory is created. Files with a different value come from another directory or
+    /// member.
     pub incarnation: u64,
-    /// The version that founded the folder; for people.
+    /// The version that created the directory. Informational.
     pub created_by: String,
     /// Log and state exist.
     pub initialised: bool,
@@ -42,7 +44,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// A member that is about to be founded by this version.
+    /// Creates the identity of a new member.
     #[must_use]
     pub fn new(cluster: ClusterId, member: MemberId, incarnation: u64) -> Self {
         let created_by = env!("CARGO_PKG_VERSION").to_owned();
@@ -68,7 +70,7 @@ struct Stored {
     origin: Option<Origin>,
 }
 
-/// What is wrong with the file, before it is known where it lies.
+/// A file error without the directory's path.
 #[derive(Debug)]
 pub enum IdentityError {
     Failed(&'static str, io::Error),
@@ -92,10 +94,10 @@ impl IdentityError {
     }
 }
 
-/// The identity in a folder; `None` if there is none.
+/// Reads a directory's identity, if it has one.
 ///
 /// # Errors
-/// If there is one that cannot be read or believed.
+/// Fails if the file is unreadable or invalid.
 pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError> {
     let read = FILE.read::<Stored>(io).and_then(|stored| stored.map(Stored::identity).transpose());
     read.map_err(|error| match error {
@@ -105,10 +107,10 @@ pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError>
     })
 }
 
-/// Puts the identity in place at once and durably: after a crash there is either the old one or the new one.
+/// Replaces the identity atomically and durably.
 ///
 /// # Errors
-/// If a file operation failed; then nothing may rely on the identity, and the process stops.
+/// Fails if a file operation fails. The stored identity is then uncertain, and the process must stop.
 pub fn write_identity(io: &impl LogIo, identity: &Identity) -> Result<(), IdentityError> {
     let failed = |source| IdentityError::Failed("write its identity file", source);
     FILE.write(io, &Stored::of(identity)).map_err(failed)

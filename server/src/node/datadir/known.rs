@@ -1,9 +1,9 @@
-//! The file `known-peers`: under which incarnation this member knows each other one. A first line
-//! `conclave-known-peers FORMAT CRC32C`, then JSON for people and tools to read.
+//! The `known-peers` file, which records each peer's incarnation. It has a first line `conclave-known-peers FORMAT
+//! CRC32C`, then JSON.
 //!
-//! A member that comes back with another incarnation has lost its folder, and with it every vote and acknowledgement that
-//! it gave. Whoever it gave them to has its old incarnation in this file, durably, since before the first of them was let
-//! through; so it is found out by everybody it could deceive.
+//! A member that returns with a different incarnation has lost its data directory, including its votes and
+//! acknowledgements. Each peer durably records the incarnation before accepting any of those, so every peer that could
+//! be misled detects the loss.
 
 use std::{collections::BTreeMap, io};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{node::log::LogIo, types::MemberId};
 
-/// Far more members than raft can serve; what would make the file longer is refused.
+/// Maximum peers recorded, far more than Raft can serve. Further ones are rejected.
 const MAX_PEERS: usize = 1024;
 pub(super) const FILE: Sealed = Sealed {
     name: "known-peers",
@@ -27,7 +27,7 @@ pub(super) const FILE: Sealed = Sealed {
     max_bytes: 256 * 1024,
 };
 
-/// What is remembered; each change is on disk before it counts.
+/// The recorded incarnations. A change is durable before it takes effect.
 #[derive(Debug)]
 pub struct KnownPeers<Io: LogIo> {
     io: Io,
@@ -41,10 +41,10 @@ struct Stored {
 }
 
 impl<Io: LogIo> KnownPeers<Io> {
-    /// What the folder remembers; nothing if it has no such file.
+    /// Loads the file. The set is empty if there is none.
     ///
     /// # Errors
-    /// If there is a file that cannot be read or believed.
+    /// Fails if the file is unreadable or invalid.
     pub fn open(io: Io) -> Result<Self, IdentityError> {
         let read =
             FILE.read::<Stored>(&io).and_then(|stored| stored.map_or_else(|| Ok(BTreeMap::new()), Stored::peers));
@@ -67,13 +67,13 @@ impl<Io: LogIo> KnownPeers<Io> {
         self.peers.values().copied()
     }
 
-    /// Remembers a member that was not known, durably before it comes back.
+    /// Durably records a new peer's incarnation.
     ///
     /// # Errors
-    /// If it cannot be written; then it is not remembered, and nothing of that member may be let through.
+    /// Fails if the file cannot be written. The peer is then not recorded, and its messages must be rejected.
     ///
     /// # Panics
-    /// If the member is known under another incarnation: that is never forgotten.
+    /// Panics if the peer is known under a different incarnation.
     pub fn remember(&mut self, member: MemberId, incarnation: u64) -> io::Result<()> {
         match self.peers.get(&member) {
             Some(known) => {

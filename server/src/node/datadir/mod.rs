@@ -1,4 +1,4 @@
-//! The member's data folder: whose it is, what lies where, and that only one process uses it.
+//! Manages the data directory: its identity, layout and exclusive lock.
 //!
 //! ```text
 //! DATA/identity    who this member is; written first, before anything else is made
@@ -13,31 +13,28 @@
 //! DATA/fixtures/   certificates that were made for `--auto-tls` and `--peer-auto-tls` (room `tls`), where etcd has them
 //! ```
 //!
+//! Other modules own the contents of `log/` and `kv/`. `node` checks the identity against the configured cluster.
+//!
 //! # Invariants
-//! - *One process at a time.* The folder itself is locked with `flock` as long as [`DataDir`] or [`FreshDir`] lives; the
-//!   kernel lets go when the process dies (`a_second_process_is_refused`).
-//! - *A folder that is not ours is not touched.* Without an identity it must hold none of the names above; unrelated
-//!   files are ignored (`a_folder_that_is_not_ours_is_left_alone`).
-//! - *A member is itself or nobody.* The identity is durable before the first raft write, and once the log exists it
-//!   says so; a log that is missing later is then a loss and never a fresh start (`crash_at_every_call_of_the_identity`
-//!   in the test crate).
 //!
-//! - *Who was let in once is never taken for another.* The incarnation of a peer is durable before the first message of
-//!   it is let through, and is never replaced (`peers_are_remembered`, assert in [`KnownPeers::remember`]).
+//! - Only one process uses the directory. It is locked with `flock` while a [`DataDir`] or [`FreshDir`] exists, and the
+//!   kernel unlocks it if the process dies (`a_second_process_is_refused`).
+//! - A foreign directory is not modified. Without an identity it must contain no reserved name; unrelated files are
+//!   ignored (`a_folder_that_is_not_ours_is_left_alone`).
+//! - A lost log is never mistaken for a first start. The identity is durable before the first Raft write, and records
+//!   when the log exists (`crash_at_every_call_of_the_identity` in the test crate).
+//! - A peer's incarnation is durable before its first message is accepted, and is never replaced
+//!   (`peers_are_remembered`, assertion in [`KnownPeers::remember`]).
+//! - No member starts in a partly restored or rebootstrapped directory, which holds `unfinished` throughout (`restore`
+//!   in the test crate kills the work at each call).
 //!
-//! - *What is half made is nobody's.* A folder into which a backup is being put, and one whose member becomes a new
-//!   cluster's, hold `unfinished` from the first change to the last, and no member starts there (`restore` in the test
-//!   crate, which kills the work at each call).
+//! # First start
 //!
-//! # Life of a first start
-//! 1. [`DataDir::open`] makes the folder (mode 0700), locks it and finds it empty: [`Opened::Fresh`].
-//! 2. The caller decides ids, draws the incarnation at random, and calls [`FreshDir::found`].
-//! 3. The log and the state are made. Up to here a crash leaves an identity that is not `initialised`, and the next
-//!    start finishes what is missing.
-//! 4. [`DataDir::mark_initialised`]. From now on nothing may be missing.
-//!
-//! # Not here
-//! What is in `log/` and `kv/`; whether the identity fits the configured cluster (`node`).
+//! 1. [`DataDir::open`] creates the directory (mode 0700), locks it and returns [`Opened::Fresh`].
+//! 2. The caller chooses the IDs and a random incarnation, and calls [`FreshDir::found`].
+//! 3. The log and state are created. A crash up to here leaves the identity not `initialised`, and the next start
+//!    creates the missing parts.
+//! 4. After [`DataDir::mark_initialised`], a missing part is an error.
 
 mod addresses;
 mod conversion;
@@ -72,14 +69,14 @@ pub use origin::{How, Origin};
 pub use unfinished::Successor;
 use unfinished::Unfinished;
 
-/// Only the member's own user may look inside: the folder holds every client's data and, hashed, their passwords.
+/// Owner-only access, since the directory holds all client data and password hashes.
 const MODE: u32 = 0o700;
 const LOG: &str = "log";
 const KV: &str = "kv";
 const ARCHIVE: &str = "archive";
-/// A state that could not be opened, where others hold it too.
+/// A quarantined state that could not be opened. Used only if other members have a copy.
 const KV_ASIDE: &str = "kv.aside";
-/// How a folder answers that this program cannot have made another one in.
+/// Sync errors of a directory in which this program cannot have created a subdirectory.
 const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
     io::ErrorKind::PermissionDenied,
     io::ErrorKind::ReadOnlyFilesystem,
@@ -100,12 +97,12 @@ const RESERVED: &[&str] = &[
     "known-peers",
     "known-peers.copy",
 ];
-/// What a file system puts into the root of a fresh volume.
+/// Created by the file system in the root of a new volume.
 const IGNORED: &str = "lost+found";
-/// Certificates that the member made for itself (`--auto-tls`), which it needs before it knows who it is.
+/// Directory of self-generated certificates (`--auto-tls`), which are needed before the member has an identity.
 pub const CERTIFICATES: &str = "fixtures";
 
-/// Why a data folder was not opened. It was left as it is.
+/// Why a data directory could not be opened. It is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("data folder {path}: cannot {action}: {source}")]
@@ -164,21 +161,21 @@ pub enum DataDirError {
     Incomplete { path: PathBuf, missing: &'static str },
 }
 
-/// What was found.
+/// The result of opening a data directory.
 #[derive(Debug)]
 pub enum Opened {
-    /// Nobody's yet.
+    /// The directory has no identity yet.
     Fresh(FreshDir),
     Existing(DataDir),
 }
 
-/// A locked, empty folder.
+/// A locked, empty directory.
 #[derive(Debug)]
 pub struct FreshDir {
     folder: Folder,
 }
 
-/// A locked folder with a member in it.
+/// A member's locked data directory.
 #[derive(Debug)]
 pub struct DataDir {
     folder: Folder,
@@ -189,22 +186,22 @@ pub struct DataDir {
 struct Folder {
     path: PathBuf,
     io: RealIo,
-    /// Where the log is to stand that is made here, if not in the folder itself.
+    /// Where to create the log, if outside the directory.
     log_at: Option<PathBuf>,
-    /// Permission bits, if others than the owner may look inside.
+    /// The permission bits, if users other than the owner have access.
     loose: Option<u32>,
-    /// The folder itself; holds the lock while it is open.
+    /// The open directory, which holds the lock.
     lock: File,
 }
 
-/// Whether some member's data is in a folder, which may not exist.
+/// Returns whether `path` holds a member's data. The path need not exist.
 #[must_use]
 pub fn has_member(path: &Path) -> bool {
     identity::FILE.names().any(|name| path.join(name).is_file())
 }
 
 impl DataDir {
-    /// Makes the folder if there is none, locks it and finds out whose it is.
+    /// Creates the directory if needed, locks it and reads its identity.
     ///
     /// # Errors
     /// See [`DataDirError`].
@@ -212,7 +209,7 @@ impl DataDir {
         Self::open_with_log(path, None)
     }
 
-    /// The same; a log that is made stands at `log_at`, and in the folder a link to it.
+    /// Like [`DataDir::open`], but a new log is created at `log_at` and linked from the directory.
     ///
     /// # Errors
     /// See [`DataDirError`].
@@ -236,7 +233,7 @@ impl DataDir {
         }
     }
 
-    /// Locks the folder of a member that does not run, to look at it: nothing is made that is missing.
+    /// Locks a stopped member's directory for inspection, without creating anything.
     ///
     /// # Errors
     /// See [`DataDirError`].
@@ -278,29 +275,28 @@ impl DataDir {
         self.folder.path.join(ARCHIVE)
     }
 
-    /// How the raft log of this member has to be opened, with segments of the usual size.
+    /// Returns the options for this member's Raft log, with the default segment size.
     #[must_use]
     pub fn log_options(&self) -> LogOptions {
         self.identity.log_options(LogOptions::SEGMENT_BYTES)
     }
 
-    /// Permission bits that let others than the owner in: worth a warning, and no more, because volumes of container
-    /// platforms come with group permissions that a member cannot change.
+    /// Returns the permission bits if users other than the owner have access. This merits only a warning, because
+    /// container volumes have group permissions that a member cannot change.
     #[must_use]
     pub fn loose_permissions(&self) -> Option<u32> {
         self.folder.loose
     }
 
-    /// The incarnations of other members that this one remembers.
+    /// Loads the recorded incarnations of peers.
     ///
     /// # Errors
-    /// If the file cannot be read or believed.
+    /// Fails if the file is unreadable or invalid.
     pub fn known_peers(&self) -> Result<KnownPeers<RealIo>, DataDirError> {
         KnownPeers::open(RealIo::new(&self.folder.path)).map_err(|error| error.at(&self.folder.path))
     }
 
-    /// Notes durably that log and state exist, so that their absence is a loss from now on. Does nothing the second
-    /// time.
+    /// Durably records that the log and state exist, so that their absence now means data loss. Idempotent.
     ///
     /// # Errors
     /// [`DataDirError::Failed`] if the file cannot be written.
@@ -316,11 +312,12 @@ impl DataDir {
         self.folder.path.join(KV_ASIDE)
     }
 
-    /// Puts the state aside and makes room for another one. Only where other members hold the state too. Where the old
-    /// one is; None: one stands aside already, and is neither written over nor removed.
+    /// Quarantines the state and creates an empty directory in its place. Use only if other members have a copy.
+    ///
+    /// Returns the quarantine path, or `None` without changing anything if a quarantined state already exists.
     ///
     /// # Errors
-    /// [`DataDirError::Failed`]; the next start goes on from wherever it came to.
+    /// [`DataDirError::Failed`]. The next start resumes the operation.
     pub fn put_state_aside(&self) -> Result<Option<PathBuf>, DataDirError> {
         let aside = self.state_aside();
         if aside.exists() {
@@ -332,7 +329,7 @@ impl DataDir {
         Ok(Some(aside))
     }
 
-    /// The member has a whole state again.
+    /// Deletes the quarantined state, once the member has an intact one again.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
@@ -340,7 +337,7 @@ impl DataDir {
         building::remove(&self.folder, KV_ASIDE)
     }
 
-    /// One sound copy is enough to start with, so a full disk is no reason not to.
+    /// Repairs damaged file copies. One intact copy suffices to start, so a failure such as a full disk is only logged.
     fn mend(&self) {
         for file in [identity::FILE, known::FILE] {
             match file.mend(&self.folder.io) {
@@ -351,13 +348,13 @@ impl DataDir {
         }
     }
 
-    /// Makes `log/` and `kv/` while the member is being founded; later their absence is an error.
+    /// Creates `log/` and `kv/` during bootstrap. Later their absence is an error.
     fn make_parts(&self) -> Result<(), DataDirError> {
         for (name, path) in [(LOG, self.log_dir()), (KV, self.kv_dir())] {
             if path.is_dir() {
                 continue;
             }
-            // The state was put aside a moment ago, and its place is to be made.
+            // The state was just quarantined, so its directory must be recreated.
             let aside = name == KV && self.state_aside().exists();
             if (self.identity.initialised || self.identity.origin.is_some()) && !aside {
                 return Err(DataDirError::Incomplete { path: self.folder.path.clone(), missing: name });
@@ -369,7 +366,7 @@ impl DataDir {
                 }
             }
         }
-        // Empty most of the time, and made anew when it is gone: nothing in it is a promise but what the log shows.
+        // Usually empty, and safe to recreate: its contents matter only if the log refers to them.
         if !self.archive_dir().is_dir() {
             let path = self.archive_dir();
             DirBuilder::new().mode(MODE).create(&path).map_err(|e| self.folder.failed("make its parts", e))?;
@@ -379,10 +376,10 @@ impl DataDir {
 }
 
 impl FreshDir {
-    /// Makes the folder this member's, durably.
+    /// Durably initializes the directory with `identity`.
     ///
     /// # Errors
-    /// [`DataDirError::Failed`] if a file or folder cannot be made.
+    /// [`DataDirError::Failed`] if a file or directory cannot be created.
     pub fn found(self, identity: Identity) -> Result<DataDir, DataDirError> {
         self.folder.sync_above()?;
         if let Some(log_at) = &self.folder.log_at {
@@ -419,8 +416,8 @@ impl Folder {
         Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose, lock })
     }
 
-    /// Makes an empty folder for the log on another disk, and the link to it. A crash in between leaves one of the two, and
-    /// the next start makes the other.
+    /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the
+    /// other.
     fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
         let failed = |error| self.failed("make its log folder (--wal-dir)", error);
         DirBuilder::new().recursive(true).mode(MODE).create(log_at).map_err(failed)?;
@@ -430,7 +427,7 @@ impl Folder {
         std::os::unix::fs::symlink(&log_at, self.path.join(LOG)).map_err(failed)
     }
 
-    /// Whether a log may be made there: nothing is written over.
+    /// Checks that creating a log at `log_at` would overwrite nothing.
     fn free_for_log(&self, log_at: &Path) -> Result<(), DataDirError> {
         let entries = match std::fs::read_dir(log_at) {
             Ok(entries) => entries,
@@ -483,9 +480,11 @@ impl Folder {
         self.lock.sync_all().map_err(|error| self.failed("sync it", error))
     }
 
-    /// Makes the way to the folder durable, or after a crash it could be gone with every vote that was given in it, and
-    /// the member would start afresh. An earlier start that was cut short may have made any part of the way, so all of
-    /// it is synced; what this user may not open, or cannot be written, was not made by this program.
+    /// Makes the path to the directory durable. Otherwise a crash could lose the directory and its votes, and the
+    /// member would start as new.
+    ///
+    /// An interrupted earlier start may have created any ancestor, so all are synced. Inaccessible or read-only ones
+    /// cannot have been created by this program and are skipped.
     fn sync_above(&self) -> Result<(), DataDirError> {
         let path = self.path.canonicalize().map_err(|error| self.failed("find it", error))?;
         sync_above(&path).map_err(|error| self.failed("sync the folders above it", error))
@@ -496,7 +495,7 @@ impl Folder {
     }
 }
 
-/// Every folder on the way to `path`.
+/// Syncs every ancestor of `path`.
 fn sync_above(path: &Path) -> io::Result<()> {
     for above in path.ancestors().skip(1) {
         match File::open(above).and_then(|dir| dir.sync_all()) {

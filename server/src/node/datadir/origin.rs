@@ -1,5 +1,5 @@
-//! Where a member's data came from, if its cluster did not begin empty: part of the identity, for people and tools, and
-//! for the ids of the members that were restored together.
+//! Records where a member's data came from if its cluster did not start empty. The origin is part of the identity. It
+//! informs operators and tools, and determines the IDs of members restored together.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,33 +10,34 @@ use crate::types::{ClusterId, LogIndex, Revision, Term};
 #[serde(try_from = "Stored", into = "Stored")]
 pub struct Origin {
     pub how: How,
-    /// Whose state it was, and after which entry.
+    /// The source cluster. The next fields give the source's position.
     pub cluster: ClusterId,
     pub index: LogIndex,
     pub term: Term,
     pub revision: Revision,
-    /// The revision with which the new cluster began, and what of its history it told from then on.
+    /// The new cluster's initial revision. `compacted` is its initial compacted revision.
     pub began: Revision,
     pub compacted: Revision,
-    /// By the clock of whoever did it; for people.
+    /// When the operation ran, by the local clock. Informational.
     pub unix_seconds: u64,
-    /// The version that did it; for people.
+    /// The version that ran it. Informational.
     pub by: String,
 }
 
-/// What was done.
+/// The operation that created the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum How {
-    /// From an archive in a file, with this SHA-256 in hexadecimal.
+    /// Restored from a snapshot file with this hexadecimal SHA-256.
     Restored { archive: String },
-    /// In a member's own folder, when the others were lost.
+    /// Recovered in place from one member after the others were lost.
     Recovered,
 }
 
 impl Origin {
-    /// What takes the place of a cluster's token in the ids of its members. All that the new state depends on is in it, so
-    /// members that were restored from different archives, or to different revisions, are members of different clusters
-    /// and refuse each other.
+    /// Returns the cluster token used to derive member IDs.
+    ///
+    /// It includes every input to the new state, so members restored from different snapshots or to different revisions
+    /// belong to different clusters and reject each other.
     #[must_use]
     pub fn token(&self, token: &str) -> String {
         let Self { how, began, compacted, .. } = self;

@@ -1,8 +1,10 @@
-//! How the small files of a data folder are written: a first line `WORD FORMAT CRC32C`, then JSON for people and tools to
-//! read. The checksum covers the first line up to it and everything behind it.
+//! Reads and writes the small checksummed files of a data directory.
 //!
-//! A file is replaced whole: the new one is written beside it, synced and renamed, so that a crash leaves the old one or
-//! the new one. What no other member could give back has a copy, which is written behind it and read if it is damaged or gone.
+//! Each has a first line `WORD FORMAT CRC32C`, then human-readable JSON. The checksum covers the word, the format and
+//! the JSON.
+//!
+//! A file is replaced atomically: written under a temporary name, synced and renamed. A file that no peer could restore
+//! has a copy, which is written second and read if the original is damaged or missing.
 
 use std::io;
 
@@ -13,21 +15,21 @@ use serde::{
 
 use crate::node::log::LogIo;
 
-/// A file of this kind.
+/// Describes one checksummed file.
 #[derive(Debug)]
 pub(super) struct Sealed {
     pub(super) name: &'static str,
-    /// Never read: what a crash leaves while the file is being written.
+    /// Temporary name during a write. A crash may leave it, but it is never read.
     pub(super) new_name: &'static str,
     pub(super) copy: Option<&'static str>,
     pub(super) word: &'static str,
-    /// That this version writes; it reads this one only, as there was none before it.
+    /// The format that this version reads and writes. There is no earlier one.
     pub(super) format: u32,
-    /// More than any such file needs; a longer one is not ours.
+    /// Size limit. A longer file is treated as corrupt.
     pub(super) max_bytes: u64,
 }
 
-/// Why a file cannot be read or believed.
+/// Why a file is unreadable or invalid.
 #[derive(Debug)]
 pub(super) enum Unsealed {
     Failed(io::Error),
@@ -43,12 +45,12 @@ impl From<io::Error> for Unsealed {
 }
 
 impl Sealed {
-    /// What the folder holds; `None` if there is no such file.
+    /// Reads the file, or returns `None` if it does not exist.
     pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, Unsealed> {
         self.sound(io)?.map(|bytes| self.decode(&bytes)).transpose()
     }
 
-    /// Makes file and copy the same again, if one of them is sound. True: they were not.
+    /// Repairs the file or its copy from the intact one. Returns whether a repair was made.
     pub(super) fn mend(&self, io: &impl LogIo) -> io::Result<bool> {
         let Ok(Some(sound)) = self.sound(io) else { return Ok(false) };
         let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&sound);
@@ -81,10 +83,10 @@ impl Sealed {
         self.decode::<IgnoredAny>(&bytes).map(|_| Some(bytes))
     }
 
-    /// Puts it in place at once and durably.
+    /// Replaces the file atomically and durably.
     ///
     /// # Errors
-    /// If a file operation failed; then nothing may rely on the old content or on the new one.
+    /// Fails if a file operation fails. The file may then have either the old or the new content.
     pub(super) fn write(&self, io: &impl LogIo, content: &impl Serialize) -> io::Result<()> {
         let bytes = self.encode(content);
         self.names().try_for_each(|name| self.replace(io, name, &bytes))
@@ -128,7 +130,7 @@ impl Sealed {
     }
 }
 
-/// An id as it stands in such a file.
+/// Parses a stored hexadecimal ID.
 pub(super) fn from_hex(text: &str) -> Result<u64, Unsealed> {
     u64::from_str_radix(text, 16).map_err(|_| Unsealed::Corrupt("an id is not hexadecimal".to_owned()))
 }

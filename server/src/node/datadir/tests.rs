@@ -1,4 +1,4 @@
-//! What a start finds in a folder, and what it says about it.
+//! Tests opening data directories and the errors reported.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -114,7 +114,7 @@ fn a_damaged_identity_is_not_believed() {
     assert!(refusal(temp.path()).contains("has format 2; this version reads up to 1"));
 }
 
-/// What version 0.1 wrote must stay readable for ever.
+/// Files written by version 0.1 must always stay readable.
 #[test]
 fn golden_identity() {
     let temp = tempfile::tempdir().unwrap();
@@ -171,7 +171,7 @@ fn damaged_peers_are_not_believed() {
     }
 }
 
-/// Whoever finds it later knows what was decided, or that it cannot be known.
+/// The marker either reads back intact or is reported as damaged.
 #[test]
 fn unfinished_work_is_read_back() {
     use super::super::log::LogIo;
@@ -218,14 +218,14 @@ fn the_log_may_stand_on_another_disk() {
     dir.mark_initialised().unwrap();
     fs::write(dir.log_dir().join("hard-state"), "x").unwrap();
     drop(dir);
-    // It is found without being named, and another one does not take it.
+    // The log is found without the flag, and another member cannot claim its directory.
     assert!(existing(&data).log_dir().join("hard-state").is_file());
     let other = temp.path().join("other");
     let Opened::Fresh(fresh) = open(&other) else { panic!("it is empty") };
     let text = fresh.found(identity()).unwrap_err().to_string();
     assert!(text.contains("is not empty (--wal-dir)"), "{text}");
     assert!(names(&other).is_empty(), "nothing was made");
-    // A disk that is not there is a loss, not a fresh start.
+    // A missing log disk is data loss, not a first start.
     fs::rename(&log, temp.path().join("gone")).unwrap();
     assert!(refusal(&data).contains("`log` is missing"), "{}", refusal(&data));
 }

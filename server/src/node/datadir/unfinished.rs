@@ -1,8 +1,8 @@
-//! The file `unfinished`: somebody who is no member works on this folder, and until it is gone no member starts here. A
-//! first line `conclave-unfinished FORMAT CRC32C`, then JSON.
+//! The `unfinished` marker, which prevents start-up while an offline command modifies the directory. It has a first
+//! line `conclave-unfinished FORMAT CRC32C`, then JSON.
 //!
-//! It is the first thing that such a work makes, durably, and the last that it takes away. So a crash in between leaves a
-//! folder that every start refuses, and of which the same work, done again, knows that it may go on.
+//! The command durably creates it first and removes it last. After a crash in between, start-up rejects the directory,
+//! and only the same command may resume.
 
 use std::io;
 
@@ -26,22 +26,22 @@ pub(super) const FILE: Sealed = Sealed {
     max_bytes: 64 * 1024,
 };
 
-/// What is being done.
+/// The operation in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Unfinished {
-    /// The folder is being made from an archive: nothing in it is of any use before that is done.
+    /// A restore from a snapshot. The contents are unusable until it completes.
     Restore,
-    /// The member in it is becoming the only one of a new cluster.
+    /// A rebootstrap as a one-member cluster.
     Recover(Successor),
 }
 
-/// Who the member will be. Drawn once, so that doing it again ends the same.
+/// The member's new identity. Chosen once, so that a retry gives the same result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Successor {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub incarnation: u64,
-    /// What is added to the revision.
+    /// The amount added to the revision.
     pub bump: u64,
     pub unix_seconds: u64,
 }
@@ -54,7 +54,7 @@ enum Stored {
 }
 
 impl Unfinished {
-    /// What to type to have it finished.
+    /// Returns the command that completes the operation.
     pub(super) fn command(&self) -> &'static str {
         match self {
             Self::Restore => "conclavectl snapshot restore",
@@ -63,7 +63,7 @@ impl Unfinished {
     }
 
     /// # Errors
-    /// If there is such a file that cannot be read or believed.
+    /// Fails if the file exists but is unreadable or invalid.
     pub(super) fn read(io: &impl LogIo) -> Result<Option<Self>, IdentityError> {
         let read = FILE.read::<Stored>(io).and_then(|stored| stored.map(Stored::unfinished).transpose());
         read.map_err(|error| match error {
@@ -73,12 +73,12 @@ impl Unfinished {
         })
     }
 
-    /// Puts it in place at once and durably.
+    /// Writes the marker atomically and durably.
     pub(super) fn write(&self, io: &impl LogIo) -> io::Result<()> {
         FILE.write(io, &Stored::of(self))
     }
 
-    /// The work is done: everything else is durable.
+    /// Removes the marker. All other changes must already be durable.
     pub(super) fn remove(io: &impl LogIo) -> io::Result<()> {
         io.unlink(FILE.name)?;
         io.sync_dir()

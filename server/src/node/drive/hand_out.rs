@@ -1,9 +1,9 @@
-//! What a step of raft hands out: what leaves at once, what goes to the log thread, and what waits until that is done.
+//! Splits a Raft step's output into messages to send now, data to persist, and messages that wait for the sync.
 //!
-//! A leader's messages leave at once, beside the write (Raft thesis, 10.2.1): they promise nothing that its own disk has to
-//! keep, for its term and its vote for itself were durable before the others voted for it. Who is the only voter leads
-//! without being asked for that: its messages wait until its term is durable. If they did not, its next life might lead the
-//! same term again, and learners would hold entries of it that are others' by then.
+//! A leader sends in parallel with its own write (Raft thesis, 10.2.1), since its term and vote were durable before
+//! others voted for it. A sole voter becomes leader without that exchange, so its messages wait until its term is
+//! durable. Otherwise it could lead the same term again after a crash, and learners would hold conflicting entries of
+//! that term.
 
 use super::{ConfirmedReads, Driver, Effects, Held, Persist};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     types::Term,
 };
 
-/// Which step takes this life's newest term to the disk.
+/// The step that persists the latest term since boot.
 #[derive(Debug, Default)]
 pub(super) struct Ballot {
     term: Term,
@@ -24,7 +24,8 @@ pub(super) struct Ballot {
 }
 
 impl Ballot {
-    /// The messages of step `number` that wait for the disk; steps up to `durable` are on it.
+    /// Takes the messages of step `number` that must wait for the term to be persisted. Steps up to `durable` are
+    /// synced.
     fn keep_back(
         &mut self,
         number: u64,
@@ -74,8 +75,8 @@ impl<Io: LogIo> Driver<Io> {
             effects.send.extend(held.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
         }
         if !taken.must_sync {
-            // Term, vote and log are as they were, so what promises none of them waits for no disk: a follower on a
-            // slow disk still answers heartbeats.
+            // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
+            // with a slow disk thus still answers heartbeats.
             let (wait, leave): (Vec<_>, Vec<_>) = held.into_iter().partition(Message::promises);
             effects.send.extend(leave);
             held = wait;

@@ -1,5 +1,5 @@
-//! Changes of the membership on their way through the driver: proposed one at a time, and told to raft when the state has
-//! decided what becomes of them. And what a leader knows of its members.
+//! Proposes membership changes one at a time, and passes them to Raft once apply has decided their outcome. Also
+//! reports the followers' progress.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,8 +19,8 @@ use crate::{
 };
 
 impl<Io: LogIo> Driver<Io> {
-    /// Raft goes on behind a change of the membership only once it knows what became of it: it would stand for election,
-    /// or take the next change, in a configuration of the past.
+    /// Reports the applied index to Raft, stopping before any membership change whose outcome is pending. Raft could
+    /// otherwise campaign or accept another change under a stale configuration.
     pub(super) fn tell_applied(&mut self) {
         let first = self.reconfiguring.front();
         let index = first.map_or(self.applied, |first| self.applied.min(LogIndex(first.0 - 1)));
@@ -32,7 +32,7 @@ impl<Io: LogIo> Driver<Io> {
 
     pub(super) fn reconfigured(&mut self, now_ms: u64, index: LogIndex, effect: Reconfigured, effects: &mut Effects) {
         if self.reconfiguring.front() != Some(&index) {
-            // An archive that raft took meanwhile brought a later membership.
+            // A snapshot accepted since then brought a later membership.
             assert!(index <= self.accepted.up_to(), "each change of the membership is answered once, in order");
             return;
         }
@@ -50,7 +50,7 @@ impl<Io: LogIo> Driver<Io> {
         self.tell_applied();
     }
 
-    /// Hands the next change of the membership to raft when it takes one.
+    /// Proposes the next membership change if Raft can accept one.
     pub(super) fn change(&mut self, now_ms: u64, effects: &mut Effects) {
         if self.changes.is_empty() {
             return;
@@ -67,7 +67,7 @@ impl<Io: LogIo> Driver<Io> {
             let asked = entry.command.as_ref().and_then(|command| core::asked(command.kind.as_ref()?));
             let change = asked.expect("only what changes the membership waits here");
             if self.loses_us(change) && self.hand_over(now_ms) {
-                // Whoever leads next removes this member. If nobody does, it is tried again.
+                // The next leader removes this member. If the transfer fails, this is retried.
                 return;
             }
             if !self.core.propose_change(change, Bytes::from(entry.encode_to_vec())) {
@@ -78,8 +78,10 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// Raft asks a member once to take over. One that got its vote a moment ago may not have applied that, and then it does
-    /// nothing; with the answer to each heartbeat it is asked again, or all would wait for an election timeout.
+    /// Resends `TimeoutNow` to the transferee after each heartbeat response.
+    ///
+    /// Raft sends it only once, and a new voter ignores it until it has applied its promotion. The cluster would then
+    /// stall for an election timeout.
     pub(super) fn remind(&mut self, member: MemberId, effects: &mut Effects) {
         if self.core.awaits_takeover_by(member) {
             let term = self.core.standing().term;
@@ -94,20 +96,20 @@ impl<Io: LogIo> Driver<Io> {
         }
     }
 
-    /// The oldest entry that a follower needs which was heard of lately; None if this member does not lead or all have
-    /// everything that was asked about.
+    /// Returns the oldest entry needed by a recently active follower. Returns `None` if there is no such follower or
+    /// this member is not the leader.
     #[must_use]
     pub fn needed_from(&self, now_ms: u64) -> Option<LogIndex> {
         self.followers.needed_from(self.core.matched(), now_ms)
     }
 
-    /// Who was heard of lately, and what each is known to hold; nobody if this member does not lead.
+    /// Returns the recently active followers and their match indexes. Empty unless this member leads.
     #[must_use]
     pub fn followers(&self, now_ms: u64) -> Vec<(MemberId, LogIndex)> {
         self.followers.alive(self.core.matched(), now_ms).collect()
     }
 
-    /// What this leader knows of each member; nothing if it does not lead.
+    /// Returns each member's progress, or `None` if this member is not the leader.
     #[must_use]
     pub fn progress(&self, now_ms: u64) -> Option<Survey> {
         self.core.progress(|member| self.links.is_alive(member, now_ms))

@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl<Io: LogIo> Driver<Io> {
-    /// All proposals of a step become one batch of entries here, or go to the leader.
+    /// Appends a step's proposals as one batch, or forwards them to the leader.
     pub(super) fn propose(&mut self, now_ms: u64, brought: Brought, effects: &mut Effects) {
         let Standing { term, leader, leading, sole, .. } = self.core.standing();
         if leading {
@@ -55,7 +55,7 @@ impl<Io: LogIo> Driver<Io> {
         }
         for message in &mut theirs {
             for entry in message.entries.extract_if(.., |entry| changes::is_change(&entry.data)) {
-                // Nobody here waits for it: who does is told by the entry.
+                // No local request waits for it. The proposer responds when it applies the entry.
                 let proposal = Proposal { ticket: Ticket(0), data: entry.data };
                 self.changes.add(now_ms, proposal, &mut effects.rejected);
             }
@@ -66,7 +66,7 @@ impl<Io: LogIo> Driver<Io> {
         }
         let forwarded = theirs.iter().flat_map(|message| &message.entries).map(|entry| entry.data.clone());
         if !self.core.propose(forwarded.chain(ours.iter().map(|proposal| proposal.data.clone()))) {
-            // Too much is uncommitted: nothing was taken, so it is safe to say so.
+            // Too much is uncommitted. Nothing was appended, so a definite rejection is safe.
             effects.rejected.extend(ours.iter().map(|proposal| (proposal.ticket, Error::RequestTooManyRequests)));
             effects.send.extend(theirs.into_iter().map(|message| refusal(message, true)));
         } else if !self.standing.sole {

@@ -1,10 +1,12 @@
-//! The leader's side of `recovering`: members that lost synced data ask it, and it tells each how far it has to catch up,
-//! once it has proven that it leads.
+//! The leader's side of `recovering`: confirms leadership, then gives a member that lost synced data the index it must
+//! reach.
 //!
-//! There is one entry for each member that asked in this leader's term, renewed by each new question; a question that is
-//! repeated finds what was found out for it. A state is sent only while questions come: nothing here has a clock but the
-//! time-out of a round, and a member that died asks no more. It is due once this leader has applied the target, which it
-//! will, for a leader that proved itself commits what is in its log, or is deposed, and then the next one is asked.
+//! There is one record per requesting member in the current term. A new request replaces it, and a repeated one reuses
+//! its result. Snapshots are triggered only by requests, so a dead member causes none, and the only timer is the round
+//! timeout.
+//!
+//! A snapshot is sent once the leader has applied the target. A confirmed leader either commits its log or is deposed,
+//! in which case the member asks the next one.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// A follower without raft, and the entry up to which its state must come.
+/// A recovering member and the minimum index of the snapshot that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rescue {
     pub to: MemberId,
@@ -28,27 +30,27 @@ pub struct Rescue {
 #[derive(Debug)]
 struct Asked {
     question: u64,
-    /// The last entry of the log when the question came.
+    /// The last log index when the request arrived.
     target: LogIndex,
-    /// The round that began after it came, while it lasts.
+    /// Token and deadline of the confirming ReadIndex round, while it is pending.
     round: Option<(Ticket, u64)>,
 }
 
-/// As many as there are members.
+/// Recovery requests, at most one per member.
 #[derive(Debug)]
 pub(super) struct Rescues {
-    /// A round that was not answered for so long is begun anew: nobody waits for a read any longer.
+    /// An unanswered round is restarted after this long, since its read has timed out.
     timeout_ms: u64,
     term: Term,
     asked: BTreeMap<MemberId, Asked>,
 }
 
-/// What a question brings about.
+/// The status of a recovery request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
-    /// The round has to begin, for this ticket.
+    /// A round must be started with the given token.
     Begin,
-    /// It is under way.
+    /// The round is in progress.
     Waits,
     Target(LogIndex),
 }
@@ -58,7 +60,7 @@ impl Rescues {
         Self { timeout_ms, term: Term(0), asked: BTreeMap::new() }
     }
 
-    /// A question reached the leader of `term`, whose log ends at `last`.
+    /// Handles a request received by the leader of `term`, whose log ends at `last`.
     fn ask(
         &mut self,
         now_ms: u64,
@@ -67,7 +69,7 @@ impl Rescues {
         ticket: Ticket,
     ) -> Found {
         if term != self.term {
-            // What an earlier leadership found out says nothing about this one.
+            // Results from an earlier term are invalid in this one.
             self.term = term;
             self.asked.clear();
         }
@@ -82,7 +84,8 @@ impl Rescues {
         }
     }
 
-    /// Takes those of the tickets that are of rounds begun here, in this term: this member led after each began.
+    /// Removes the tokens of recovery rounds from `tickets`, and marks those rounds as confirmed if the term is
+    /// unchanged.
     pub(super) fn confirmed(&mut self, term: Term, tickets: &mut Vec<Ticket>) {
         if self.asked.is_empty() {
             return;
@@ -105,15 +108,15 @@ impl Rescues {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    /// What a member without raft says, or one that just got it again. None of it is for raft, and none of it shows that
-    /// the member could lead.
+    /// Handles a message from a recovering or just recovered member. These bypass Raft and do not make the sender
+    /// eligible to lead.
     pub(super) fn rescue(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
         let standing = self.core.standing();
         match (message.kind, message.recover()) {
             (MessageKind::RecoverAsk, Some(recover)) => {
                 let (from, mut found) = (message.from, None);
                 if standing.leading && message.term > standing.term {
-                    // It voted in a later term, and cannot believe this leader; a leader of a later term it will.
+                    // The member has a later term and would not trust this leader, so step down.
                     self.core.defer_to(from, message.term);
                 } else if standing.leading {
                     let ticket = self.next_desk_ticket();
@@ -136,13 +139,13 @@ impl<Io: LogIo> Driver<Io> {
                 self.rescues.over(message.from);
                 self.core.peer_resumes(message.from, message.index);
             }
-            // Of a question of an earlier life.
+            // A response to a request from an earlier boot.
             _ => {}
         }
     }
 }
 
-/// The answer to a question.
+/// Builds the response to a recovery request.
 fn answer(recover: Recover, found: Option<Found>) -> (Recover, LogIndex) {
     let (state, index) = match found {
         None => (RecoverState::Follows, LogIndex(0)),

@@ -1,23 +1,24 @@
-//! A leader whose disk is slow lets another member lead (Huang et al., "Gray Failure", HotOS 2017).
+//! Transfers leadership away from a leader with a slow disk (Huang et al., "Gray Failure", HotOS 2017).
 //!
-//! Its heartbeats wait for no disk, so nobody would take its place; but it applies only what it has synced, and all reads and its own
-//! clients wait for that. The measure is no number of milliseconds, which would be wrong for some machine: it is a race. A write
-//! is *late* if the others committed it without this member, in a fraction of the time. Where all disks are slow nobody is late, and
-//! leadership stays.
+//! Heartbeats do not wait for the disk, so such a leader is never deposed. But it applies only synced entries, which
+//! delays all reads and its own clients.
+//!
+//! No fixed threshold suits every machine, so the test is relative. A write is *late* if the followers committed it
+//! without the leader in a fraction of the time. If all disks are slow, no write is late and leadership stays.
 
 use super::Driver;
 use crate::{node::log::LogIo, types::LogIndex};
 
-/// A write is late if it takes so many times as long as its commit, and longer than a heartbeat.
+/// A write is late if it exceeds both this multiple of its commit time and a heartbeat interval.
 const LATE: u64 = 4;
-/// In election timeouts: so long writes must be late without a break; and so long it is until the next attempt.
+/// Election timeouts for which writes must be continuously late. `AGAIN` is the number between transfer attempts.
 const BORNE: u64 = 2;
 const AGAIN: u64 = 10;
 
-/// Where a leader's log stands.
+/// The leader's log progress.
 #[derive(Clone, Copy, Debug)]
 struct Writes {
-    /// Numbers of steps.
+    /// A step number, like `durable`.
     submitted: u64,
     durable: u64,
     last: LogIndex,
@@ -28,7 +29,7 @@ struct Writes {
 struct Race {
     of: Writes,
     began_ms: u64,
-    /// How long the others took.
+    /// How long the followers took to commit.
     commit_ms: Option<u64>,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct SlowDisk {
     heartbeat_ms: u64,
     election_ms: u64,
     race: Option<Race>,
-    /// Of the races that were lost in a row.
+    /// Total duration of consecutive late writes.
     lost_ms: u64,
     next_ms: u64,
 }
@@ -47,7 +48,8 @@ impl SlowDisk {
         Self { heartbeat_ms, election_ms, race: None, lost_ms: 0, next_ms: 0 }
     }
 
-    /// After each step; None: this member does not lead. True: another one should.
+    /// Returns whether leadership should be transferred. Call after each step, with `None` if this member is not the
+    /// leader.
     fn look(&mut self, now_ms: u64, writes: Option<Writes>) -> bool {
         let Some(now) = writes else {
             (self.race, self.lost_ms) = (None, 0);
@@ -86,7 +88,8 @@ impl<Io: LogIo> Driver<Io> {
 mod tests {
     use super::*;
 
-    /// When leadership is offered within 15 seconds. Each write takes the next of `own` here, and `others` until its commit.
+    /// Returns the times of transfer attempts within 15 seconds. Local write times cycle through `own`, and each commit
+    /// takes `others`.
     fn offers(own: &[u64], others: u64) -> Vec<u64> {
         let (mut disk, mut offered) = (SlowDisk::new(100, 1_000), Vec::new());
         let (mut number, mut began) = (1, 0);

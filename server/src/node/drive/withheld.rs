@@ -1,23 +1,22 @@
-//! Committed changes of the membership, and what is behind them, until it is durable here that they are committed.
+//! Withholds a committed membership change, and later entries, until its commit index is durable.
 //!
-//! Commit indexes are otherwise never worth a sync: whoever forgets one learns it again from the next leader. But when the
-//! second of two members leaves, the one that stays is its own quorum from then on. Did it forget that in a crash, it would
-//! ask for the vote of a member that ended because it was told, rightly, that it was removed: nobody could ever lead again.
-//! So nobody learns of a change from a member, not its clients, not the member that was removed, before the member itself
-//! cannot forget it. It costs two syncs for each change.
+//! The commit index normally needs no sync, since the next leader supplies it again. But when one of two members is
+//! removed, the other becomes its own quorum. If a crash lost that fact, it would need the vote of a member that has
+//! exited, and no leader could ever be elected. So a member reveals a change to its clients or the removed member only
+//! once it cannot lose it. This costs two syncs per change.
 //!
-//! *Bounds.* What raft hands out while two syncs are under way.
+//! The queue is bounded by the entries committed during two syncs.
 
 use std::collections::VecDeque;
 
 use crate::{node::log::LogEntry, types::LogIndex};
 
-/// See the top of this file.
+/// Withheld entries, each batch with the step that must be durable first.
 #[derive(Debug, Default)]
 pub(super) struct Withheld(VecDeque<(u64, Vec<LogEntry>)>);
 
 impl Withheld {
-    /// `until`: the step that must be durable first, because a change is among the entries. What is behind a change waits
+    /// Queues entries. If they include a change, `until` is the step that must be durable first. Later entries wait
     /// with it.
     pub(super) fn add(&mut self, entries: Vec<LogEntry>, until: Option<u64>) {
         if !entries.is_empty() {
@@ -26,7 +25,7 @@ impl Withheld {
         }
     }
 
-    /// What may be applied, when steps up to this one are durable.
+    /// Returns the entries that may be applied once steps up to `durable` are synced.
     pub(super) fn release(&mut self, durable: u64) -> Vec<LogEntry> {
         let mut free = Vec::new();
         while self.0.front().is_some_and(|(until, _)| *until <= durable) {
@@ -40,7 +39,7 @@ impl Withheld {
         free
     }
 
-    /// An archive takes the place of the state: it holds what these did.
+    /// Drops the entries covered by a snapshot at `index`.
     pub(super) fn begin_behind(&mut self, index: LogIndex) {
         for (_, entries) in &mut self.0 {
             entries.retain(|entry| entry.index > index);

@@ -1,10 +1,10 @@
-//! What goes into the log and what comes out of it: plain data, shared with the rest of `node`.
+//! Plain input and output types of the log, shared with the rest of `node`.
 
 use bytes::Bytes;
 
 use crate::types::{LogIndex, MemberId, Term};
 
-/// What raft does with an entry when it is committed.
+/// Determines how Raft handles a committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// A command for the state machine; empty for the entry that opens a leader's term.
@@ -15,7 +15,7 @@ pub enum EntryKind {
     ConfChangeV2,
 }
 
-/// One entry of the raft log. The log does not look into `data`.
+/// One entry of the Raft log. `data` is opaque to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     pub index: LogIndex,
@@ -24,43 +24,43 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
-/// What a member must never forget (Raft paper, figure 2), and the commit index, which it may.
+/// Raft's persistent state (Raft paper, figure 2), plus the commit index, which may be lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: Term,
-    /// Who got this member's vote in `term`.
+    /// The candidate that this member voted for in `term`.
     pub vote: Option<MemberId>,
-    /// A hint that shortens recovery: it is written along with entries and may come back lower than it was.
+    /// A hint that shortens recovery. It is written with entries and may be lower after a restart.
     pub commit: LogIndex,
 }
 
-/// What one raft `Ready`, or several that waited together, wants on disk.
+/// The data to persist for one Raft `Ready`, or several merged ones.
 #[derive(Clone, Debug, Default)]
 pub struct LogBatch {
-    /// Number of the (last) `Ready`; comes back in [`Persisted`].
+    /// Number of the last `Ready`, returned in [`Persisted`].
     pub ready: u64,
-    /// First of all the log begins anew behind this entry, because the state up to it came as an archive.
+    /// If set, the log first restarts after this entry, which a snapshot covers.
     pub reset: Option<(LogIndex, Term)>,
     /// Consecutive; the first replaces whatever the log holds from its index on.
     pub entries: Vec<LogEntry>,
     pub hard_state: Option<HardState>,
-    /// How far the log is committed must be as durable as the entries are: a change of the membership is, and whoever
-    /// forgot that might wait for ever for the vote of a member that has left.
+    /// Makes the commit index as durable as the entries. A member that forgot a committed membership change could wait
+    /// forever for a removed member's vote.
     pub keep_commit: bool,
 }
 
 impl LogBatch {
-    /// Folds a later batch into this one, so that both share a write and a sync. What the later one overwrites is
-    /// dropped before it ever reaches the disk.
+    /// Merges a later batch into this one, so that they share a write and a sync. Overwritten entries never reach the
+    /// disk.
     ///
     /// # Panics
-    /// If the later batch leaves a gap or its `ready` is not later: raft hands them out in order.
+    /// Panics if `later` leaves a gap or has an earlier `ready`. Raft produces batches in order.
     pub fn merge(&mut self, later: Self) {
         assert!(later.ready >= self.ready, "batches merge in the order in which raft made them");
         self.ready = later.ready;
         self.keep_commit |= later.keep_commit;
         if later.reset.is_some() {
-            // What stands in front of it is in the archive, or was never committed.
+            // Earlier entries are in the snapshot or were never committed.
             assert!(later.reset >= self.reset, "the log does not go back");
             self.reset = later.reset;
             self.entries.clear();
@@ -79,8 +79,7 @@ impl LogBatch {
     }
 }
 
-/// Proof that a batch is on disk and synced. Only the log store can make one, and held-back messages come out only in
-/// exchange for it.
+/// Proof that a batch is synced. Only the log store creates one, and releasing held messages requires it.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "held messages wait for it"]
 pub struct Persisted {

@@ -1,4 +1,4 @@
-//! Looking at a log without opening it: nothing is written, so no life of the member begins.
+//! Inspects a log without writing to it or incrementing its epoch.
 
 use std::sync::Arc;
 
@@ -11,29 +11,29 @@ use super::{
 };
 use crate::types::{LogIndex, Term};
 
-/// What a log holds.
+/// The contents of an inspected log.
 pub struct Examined<I: LogIo> {
     pub hard_state: HardState,
     /// How often the log was opened.
     pub epoch: u64,
     /// One of the two copies of the HardState cannot be read.
     pub damaged_copy: bool,
-    /// The entry in front of the first.
+    /// The entry before the first.
     pub base: (LogIndex, Term),
     pub last: (LogIndex, Term),
-    /// The last entry that a mark names: losing it would be noticed.
+    /// The sync watermark. Loss of entries up to it is detected.
     pub marked: LogIndex,
-    /// The highest commit index that the log speaks of.
+    /// The highest commit index recorded in the log.
     pub commit: LogIndex,
-    /// Where the next opening will cut.
+    /// The interrupted write that the next open will truncate.
     pub torn: Option<TornTail>,
     pub entries: LogReader<I>,
 }
 
-/// Reads and judges all of a log, as an opening does.
+/// Reads and validates a whole log, as opening it does.
 ///
 /// # Errors
-/// As for an opening: if it cannot be read, or lost what it had promised.
+/// Fails if the log cannot be read or has lost synced data.
 pub fn examine<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Examined<I>, OpenError> {
     let judged = recover::judge(io, log_id)?;
     let slot = *judged.hard.now();

@@ -1,4 +1,4 @@
-//! How the log says that this member cannot go on.
+//! Errors of the Raft log.
 
 use std::{fmt, io};
 
@@ -11,8 +11,8 @@ use crate::{
 /// `sysexits.h`, since a restart reads back what really reached the disk.
 pub const EXIT_LOG: i32 = 75;
 
-/// A file operation failed while the member was running. Final: the process must stop (exit code [`EXIT_LOG`])
-/// without acknowledging anything more. What the failed call wrote is unknown until the next start reads it back.
+/// A fatal file error at run time. The process must exit with [`EXIT_LOG`] without acknowledging anything more. The
+/// call's effect is unknown until the next start reads the log.
 #[derive(Debug, thiserror::Error)]
 #[error("raft log: cannot {action} {file}: {source}. {}", self.advice())]
 pub struct LogFailed {
@@ -26,7 +26,7 @@ impl LogFailed {
         Self { action, file: file.to_owned(), source }
     }
 
-    /// The disk, or what this user may take of it, is used up.
+    /// Returns whether the disk is full or the user's disk quota is exceeded.
     #[must_use]
     pub fn is_full(&self) -> bool {
         failure::is_full(self.source.kind())
@@ -82,15 +82,15 @@ pub enum OpenError {
     SegmentSize(u64),
 }
 
-/// Records that were durable are damaged or gone: the disk broke its word. Never repaired by cutting, because the
-/// member may have promised what is missing.
+/// Corruption: synced records are damaged or missing. Never repaired by truncation, because the member may have
+/// acknowledged them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotten {
     pub file: String,
     /// Where the damage begins.
     pub offset: u64,
     pub damage: Damage,
-    /// Last index that can still be read in front of the damage.
+    /// Last readable index before the damage.
     pub readable_to: LogIndex,
     /// Last index that is known to have been durable.
     pub durable_to: LogIndex,
@@ -102,9 +102,9 @@ pub enum Damage {
     Record,
     /// A segment that the HardState file names is missing, or its header cannot be read.
     Segment,
-    /// Both marks at the head of the last segment are unreadable.
+    /// Both sync watermarks at the head of the last segment are unreadable.
     Marks,
-    /// Records are sound in themselves but do not continue each other.
+    /// Records are individually valid but not consecutive.
     Order,
 }
 
@@ -135,7 +135,7 @@ pub enum ReadError {
     /// Above the last index on disk.
     #[error("raft log: the entry is not on disk")]
     Unavailable,
-    /// Final, as a failed write is.
+    /// Fatal, like a failed write.
     #[error(transparent)]
     Failed(#[from] LogFailed),
     #[error("{0}")]

@@ -1,4 +1,4 @@
-//! A log folder of any bytes: what opens reads back whole, and opens again as the same.
+//! Fuzzes the log directory. A log that opens must be fully readable, and unchanged when reopened.
 
 use super::{
     LogEntry, LogIo, LogOptions, LogStore, Recovered, hard_state, record,
@@ -10,7 +10,7 @@ const OPTIONS: LogOptions = LogOptions { segment_bytes: LogOptions::MIN_SEGMENT_
 /// Segments that an input may fill.
 const SEGMENTS: u64 = 3;
 
-/// The first byte says which checksums are made good. Then come pieces: a file, where in it, how long, and the bytes.
+/// The first byte selects the checksums to fix up. Writes follow, each with a file, offset, length and data.
 pub(crate) fn log(input: &[u8]) {
     let Some((&sealed, mut rest)) = input.split_first() else { return };
     let folder = MemoryIo::default();
@@ -35,7 +35,7 @@ pub(crate) fn log(input: &[u8]) {
     assert_eq!(entries, same);
 }
 
-/// What the log holds, if it can be opened.
+/// Returns the log's contents, if it opens.
 fn open(folder: &MemoryIo) -> Option<(Recovered, Vec<LogEntry>)> {
     let (store, found) = LogStore::open(folder.clone(), OPTIONS).ok()?;
     let reader = store.reader();
@@ -46,7 +46,8 @@ fn open(folder: &MemoryIo) -> Option<(Recovered, Vec<LogEntry>)> {
     Some((found, entries))
 }
 
-/// Bits choose: the HardState's slots, heads of segments, marks, that a mark names all records, the records' chain.
+/// Fixes up checksums. The bits of `which` select the HardState slots, segment headers, watermarks, a watermark
+/// covering all records, and the record chain.
 fn seal(folder: &MemoryIo, which: u8) {
     let put = |file: &mut [u8], at: usize, length: usize, bit: u8| {
         if which & bit != 0 && file.len() >= at + length + 4 {
@@ -72,7 +73,7 @@ fn seal(folder: &MemoryIo, which: u8) {
     }
 }
 
-/// Makes each record continue the one in front; where they end.
+/// Rewrites the records' checksums into a valid chain. Returns its end offset and last checksum.
 fn chain(file: &mut [u8], header: &Header) -> (u64, u32) {
     let (mut at, mut chain) = (usize::try_from(RECORDS).expect("three pages"), header.seed());
     while at + record::HEADER <= file.len() && record::u32_at(file, at + 4) == header.tag() {

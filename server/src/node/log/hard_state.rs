@@ -1,12 +1,14 @@
-//! The file that holds what must never be forgotten: term, vote, and which segments make up the log.
+//! The HardState file, which stores the term, the vote and the range of segments in the log.
 //!
-//! Two slots, at 0 and 4096:
+//! It has two slots, at offsets 0 and 4096:
+//!
 //! ```text
 //! 8 magic, u32 version, u32 0, u64 log id, u64 counter, u64 term, u64 vote, u64 commit,
 //! u64 first generation, u64 active generation, u64 epoch, u32 crc32c
 //! ```
-//! Each change goes to both, one sync after the other, before anything that relies on it leaves. So at any moment at
-//! least one slot is whole, and after a change either one alone tells it: a single damaged slot forgets nothing.
+//!
+//! Each change is written and synced to both slots in turn, before any message that depends on it is sent. At least one
+//! slot is therefore always intact, and damage to a single slot loses nothing.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use super::{
 use crate::types::{LogIndex, MemberId, Term};
 
 pub(super) const FILE: &str = "hard-state";
-/// Where the file is made before it gets its name; found after a crash it means nothing.
+/// Temporary name during creation. Ignored if left by a crash.
 pub(super) const NEW_FILE: &str = "hard-state.new";
 const MAGIC: &[u8; 8] = b"CNCLVHST";
 const VERSION: u32 = 1;
@@ -27,13 +29,13 @@ const SLOT_LEN: usize = 84;
 /// A page apart, so that a torn write reaches only one of them.
 const PLACES: [u64; 2] = [0, 4096];
 
-/// What both slots say.
+/// The contents of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
     pub(super) log_id: u64,
     pub(super) counter: u64,
     pub(super) hard_state: HardState,
-    /// Oldest segment of the log; what is older may be used again.
+    /// Oldest segment of the log. Older files may be reused.
     pub(super) first_generation: u64,
     /// Newest segment of the log; a newer one was being prepared and holds nothing.
     pub(super) active_generation: u64,
@@ -95,7 +97,7 @@ impl Slot {
         if slot.is_possible() { SlotRead::Slot(slot) } else { SlotRead::Bad }
     }
 
-    /// Ids may be any number.
+    /// Checks that all numbers except IDs are in range.
     fn is_possible(&self) -> bool {
         let HardState { term, commit, .. } = self.hard_state;
         let numbers = [self.counter, term.0, commit.0, self.active_generation, self.epoch];
@@ -103,19 +105,19 @@ impl Slot {
     }
 }
 
-/// The open file and what it says.
+/// The open file and its current contents.
 pub(super) struct HardStateFile<I: LogIo> {
     io: Arc<I>,
     file: I::File,
     now: Slot,
     /// Which of [`PLACES`] holds the newest slot.
     newest: usize,
-    /// One slot could not be read when the file was opened. The next save makes it whole again.
+    /// One slot was unreadable at open. The next save repairs it.
     damaged: bool,
 }
 
 impl<I: LogIo> HardStateFile<I> {
-    /// Makes the file under another name and gives it its own when it is whole, so that it is never seen half made.
+    /// Creates the file atomically, by renaming a complete temporary file.
     pub(super) fn create(io: &I, slot: Slot) -> Result<(), LogFailed> {
         let fail = |action| move |source| LogFailed::new(action, NEW_FILE, source);
         let file = io.create(NEW_FILE).map_err(fail("create"))?;
@@ -163,14 +165,14 @@ impl<I: LogIo> HardStateFile<I> {
         &self.now
     }
 
-    /// Writes a change into both slots. A crash between the two leaves one that tells the change and one that does
-    /// not: nobody was told of it yet, so both are right.
+    /// Writes a change to both slots. A crash in between leaves one old and one new slot. Either is valid, since the
+    /// change was not yet acknowledged.
     pub(super) fn save(&mut self, change: impl FnOnce(&mut Slot)) -> Result<(), LogFailed> {
         let before = self.now;
         change(&mut self.now);
         assert!(self.now.hard_state.term >= before.hard_state.term, "the term never goes back");
         assert!(self.now.first_generation <= self.now.active_generation, "the log has at least one segment");
-        // The older slot goes first, which is also the damaged one if there is one: while it is written the other tells.
+        // Write the older or damaged slot first, so that the other stays valid meanwhile.
         for place in [PLACES[1 - self.newest], PLACES[self.newest]] {
             self.now.counter += 1;
             let write = self.io.write_at(&self.file, place, &self.now.encode());

@@ -1,17 +1,16 @@
-//! Where the entries are: in memory, small, shared between the thread that writes and those that read.
+//! A small in-memory index of entry locations, shared by the writer and readers.
 //!
-//! The log only ever grows at its end; entries that replace a conflicting tail are written behind it. An *extent* is a
-//! stretch of records of one segment in which indexes rise without a break, and the list of extents holds, in order,
-//! only what still counts: a lookup takes the last extent that begins at or below the index, and what that extent
-//! holds at or above the beginning of the next one was replaced.
+//! The log is append-only: entries that replace a conflicting tail are written after it. An *extent* is a run of
+//! records in one segment with consecutive indexes. The index lists only live extents, in order. A lookup uses the last
+//! extent that starts at or below the index. Its entries at or above the next extent's start have been replaced.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::failure::Rotten;
 use crate::types::{LogIndex, Term};
 
-/// An extent takes no further record once it has this many bytes: what a reader reads to find one entry, and what one
-/// extent's 48 bytes of memory stand for (3 MiB of them for 1 GiB of log).
+/// An extent is closed at this size. Trades the bytes read to find one entry against memory: 48 bytes per extent, or 3
+/// MiB per GiB of log.
 const EXTENT_TARGET: u32 = 16 * 1024;
 
 /// An open segment file.
@@ -21,20 +20,20 @@ pub(super) struct SegmentFile<F> {
     pub(super) name: String,
 }
 
-/// See the top of this file.
+/// A run of records in one segment with consecutive indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) first: LogIndex,
     pub(super) generation: u64,
     pub(super) offset: u64,
     pub(super) bytes: u32,
-    /// The chain in front of the first record.
+    /// The chain checksum before the first record.
     pub(super) chain: u32,
-    /// Bytes of log that were written in front of this extent, counted over all segments since this start.
+    /// Log bytes before this extent, counted across segments since start-up.
     at: u64,
 }
 
-/// One entries record and its place.
+/// An entries record and its location.
 #[derive(Clone, Debug)]
 pub(super) struct Placed {
     pub(super) generation: u64,
@@ -43,22 +42,22 @@ pub(super) struct Placed {
     pub(super) chain: u32,
     pub(super) first: LogIndex,
     pub(super) prev_term: Term,
-    /// Terms of the entries, run by run, with the number of entries in each.
+    /// The entries' terms, run-length encoded.
     pub(super) terms: Vec<(Term, u64)>,
 }
 
-/// A stretch that a reader can read without holding the lock.
+/// An extent that can be read without holding the lock.
 #[derive(Debug)]
 pub(super) struct Found<F> {
     pub(super) extent: Extent,
     pub(super) file: Arc<SegmentFile<F>>,
-    /// First index behind what counts in this extent.
+    /// The index after this extent's last live entry.
     pub(super) end: LogIndex,
 }
 
 #[derive(Debug)]
 pub(super) struct Index<F> {
-    /// The entry in front of the first one: its term is still known.
+    /// Index and term of the entry before the first.
     base: (LogIndex, Term),
     last: LogIndex,
     extents: Vec<Extent>,
@@ -68,7 +67,7 @@ pub(super) struct Index<F> {
     written: u64,
 }
 
-/// The records of a segment do not continue what was there before.
+/// A record does not follow on from the preceding entries.
 #[derive(Debug)]
 pub(super) struct OutOfOrder;
 
@@ -117,14 +116,14 @@ impl<F> Index<F> {
         &self.files[&generation]
     }
 
-    /// Takes up a record that is durable. One that begins at or below the last index replaces what follows from there.
+    /// Indexes a durable record, replacing any existing entries from its first index on.
     pub(super) fn append(&mut self, record: &Placed) -> Result<(), OutOfOrder> {
         if record.first > self.last.next() {
             return Err(OutOfOrder);
         }
         let replaces = record.first <= self.last;
         if record.first <= self.base.0 {
-            // What the record builds on was cut with an older segment; only its term is left, in the record.
+            // The preceding entry was truncated with an older segment. Only its term survives, in this record.
             self.base = (LogIndex(record.first.0 - 1), record.prev_term);
             self.extents.clear();
             self.terms.clear();
@@ -151,7 +150,7 @@ impl<F> Index<F> {
         self.last = LogIndex(index.0 - 1);
     }
 
-    /// A record that replaces others opens an extent of its own: indexes do not rise across it.
+    /// Adds a record to an extent. A replacing record starts a new one, since its indexes are not consecutive.
     fn place(&mut self, record: &Placed, replaces: bool) {
         let open = self.extents.last_mut().filter(|extent| {
             !replaces
@@ -190,11 +189,11 @@ impl<F> Index<F> {
         extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.at)
     }
 
-    /// The oldest generation that must stay if entries below `index` may go: segments go whole, oldest first, and
-    /// never the newest.
+    /// Returns the oldest generation needed for entries from `index` on. Segments are dropped whole, oldest first, and
+    /// the newest always stays.
     pub(super) fn keep_from(&self, index: LogIndex) -> u64 {
         let newest = *self.files.keys().next_back().expect("the log has at least one segment");
-        // The first extent whose end is above `index - 1` is needed; so is everything behind it.
+        // Keep the extent that contains `index` and all later ones.
         let behind = self.extents.partition_point(|extent| extent.first <= index);
         match self.extents.get(behind.saturating_sub(1)) {
             Some(extent) if index <= self.last => extent.generation,
@@ -202,7 +201,7 @@ impl<F> Index<F> {
         }
     }
 
-    /// Drops segments older than `generation`, and hands out their files.
+    /// Drops segments older than `generation` and returns their files.
     pub(super) fn drop_before(&mut self, generation: u64) -> Vec<Arc<SegmentFile<F>>> {
         let kept = self.files.split_off(&generation);
         let dropped = std::mem::replace(&mut self.files, kept);

@@ -1,8 +1,7 @@
-//! The file operations that the log is allowed to use. A trait, because two disks exist: the machine's, here, and the
-//! simulated one of the test crate, which loses and tears whatever was not synced.
+//! The file operations available to the log. The trait is implemented here for the real disk, and in the test crate for
+//! a simulated one that loses or tears unsynced data.
 //!
-//! Every call is one step at which a machine can die; the torture tests crash at each of them. So the list is short and
-//! nothing else in this room touches a file.
+//! The torture tests crash at every call, so the trait is small and the log uses no other file access.
 
 use std::{
     fs::{File, OpenOptions},
@@ -17,7 +16,7 @@ use rustix::fs::Advice;
 
 use crate::{node::space::Ballast, removal};
 
-/// Byte-level access to the files of **one** folder; names are plain file names in it.
+/// Byte-level access to the files of one directory. Names are plain file names.
 pub trait LogIo: Send + Sync + 'static {
     type File: Send + Sync + 'static;
 
@@ -37,29 +36,29 @@ pub trait LogIo: Send + Sync + 'static {
     fn read_at(&self, file: &Self::File, offset: u64, buf: &mut [u8]) -> io::Result<()>;
     /// Writes the whole buffer, or fails; the file grows when needed. Durable only after [`LogIo::sync_data`].
     fn write_at(&self, file: &Self::File, offset: u64, buf: &[u8]) -> io::Result<()>;
-    /// Makes the file's bytes, and its length as far as reading them back needs it, durable. A failure is final: the
-    /// kernel may have dropped the dirty pages and would report success the next time, so nobody may call it again.
+    /// Syncs the file's data and the metadata needed to read it. Never retry after a failure: the kernel may have
+    /// dropped the dirty pages and would then report success.
     fn sync_data(&self, file: &Self::File) -> io::Result<()>;
 
-    /// Advice: these bytes are synced and not read again soon, so their memory is of more use to others.
+    /// Hints that these synced bytes will not be read soon and may be evicted from the page cache.
     fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
 
-    /// The disk is full: lets go what was held back for that. Whether there was anything, and another try is worth it.
+    /// Releases reserved space on a full disk. Returns whether any was freed, making a retry worthwhile.
     fn make_room(&self) -> bool {
         false
     }
 }
 
-/// A folder on the machine's disk.
+/// A directory on the real disk.
 #[derive(Debug)]
 pub struct RealIo {
     dir: PathBuf,
     ballast: Option<Ballast>,
-    /// Files are opened for reading alone.
+    /// Opens files read-only.
     only_look: bool,
-    /// What is to be synced is left to the kernel.
+    /// Skips syncs.
     unsynced: bool,
-    /// Files are large, and nobody waits for their space.
+    /// Deletes files gradually, because they are large and their space is not urgently needed.
     large: bool,
 }
 
@@ -69,25 +68,25 @@ impl RealIo {
         Self { dir: dir.to_owned(), ballast: None, only_look: false, unsynced: false, large: false }
     }
 
-    /// A folder in which nothing may change: a write is refused by the kernel.
+    /// Opens files read-only, so that the kernel rejects writes.
     #[must_use]
     pub fn to_look(dir: &Path) -> Self {
         Self { only_look: true, ..Self::new(dir) }
     }
 
-    /// A folder of large files, whose space comes back in small steps.
+    /// Frees the space of deleted files in small steps.
     #[must_use]
     pub(in crate::node) fn of_large_files(self) -> Self {
         Self { large: true, ..self }
     }
 
-    /// Syncs nothing, and says that it did: `--unsafe-no-fsync`. What is written survives the process and not the machine.
+    /// Makes syncs no-ops (`--unsafe-no-fsync`). Writes then survive a process crash but not a machine crash.
     #[must_use]
     pub(in crate::node) fn without_sync(self) -> Self {
         Self { unsynced: true, ..self }
     }
 
-    /// With something to let go when the disk is full.
+    /// Sets a ballast to release when the disk is full.
     #[must_use]
     pub(in crate::node) fn with_ballast(self, ballast: Ballast) -> Self {
         Self { ballast: Some(ballast), ..self }
@@ -97,8 +96,8 @@ impl RealIo {
 /// The log holds everything that clients wrote, so only the member's own user may read it.
 const FILE_MODE: u32 = 0o600;
 
-/// The kernel caches a file in pages as large as the writes that made it, and each later write and sync looks at all blocks of the
-/// page that it touches. With the zeros of a segment in pages of a megabyte that was a fifth of the log's CPU.
+/// Maximum bytes per write call. The kernel sizes cache pages by the write that created them, and later writes and
+/// syncs visit every block of a touched page. Zero-filling in 1 MiB pages costs a fifth of the log's CPU time.
 const PIECE: usize = 64 << 10;
 
 impl LogIo for RealIo {
@@ -157,7 +156,7 @@ impl LogIo for RealIo {
             .try_for_each(|(offset, piece)| file.write_all_at(piece, offset))
     }
 
-    /// Calls the kernel once: the standard library's own call would try again when interrupted.
+    /// Makes exactly one system call. The standard library would retry if interrupted.
     fn sync_data(&self, file: &File) -> io::Result<()> {
         if self.unsynced {
             return Ok(());

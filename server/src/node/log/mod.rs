@@ -1,54 +1,58 @@
-//! The raft log on disk: entries and HardState of one member, synced before anything relies on them.
+//! Stores a member's Raft log entries and HardState on disk.
 //!
-//! The log promises that what it reported as [`Persisted`] is there after any crash, and that it notices when the disk
-//! breaks that promise. The state machine writes no log of its own, so this is the only witness of what this member
-//! told others: a vote or an acknowledgement that is forgotten here can lose committed data of the whole cluster.
+//! Data reported as [`Persisted`] survives any crash, and the log detects a disk that loses it. This is the only
+//! write-ahead log, so a vote or acknowledgement lost here can lose the whole cluster's committed data.
 //!
 //! # Files
-//! `hard-state` holds term, vote and the list of segments (its first and last generation) in two slots. `*.seg` are
-//! segments of 64 MiB, each a head and a chain of records (`record.rs`, `segment.rs` and `docs/disk-format.md` give the
-//! bytes). The chain runs through records and heads from the oldest segment to the newest: each record's checksum
-//! covers the checksum before it. A segment that is no longer needed takes up a new generation and is written again.
 //!
-//! Records are only ever added at the end. Entries that replace a conflicting tail (Raft paper, section 5.3) are
-//! written behind it, and the later record counts; so nothing that a mark names is ever overwritten, and a mark never
-//! has to be lowered.
+//! `hard-state` holds the term, vote and first and last segment generations in two slots. Each `*.seg` file is a 64 MiB
+//! segment with a header and records (see `record.rs`, `segment.rs` and `docs/disk-format.md`). Checksums are chained
+//! through all records and headers: each covers the previous one. An obsolete segment file is reused under a new
+//! generation.
 //!
-//! # Torn or rotten
-//! After a crash any part of what was not synced may be missing, while later parts are there. So the log ends at the
-//! first unsound record, *unless* a mark says that more was synced. The mark in a segment's head names an end that was
-//! durable before the mark was written: it goes out with the next batch (same file, same sync), or alone when no batch
-//! follows ([`LogStore::write_mark`]). Unsound at or below the mark is rot: the log is not opened and nothing is cut,
-//! since this member may have acknowledged what is gone. Not noticed, by design, is the loss of a batch that no mark
-//! names yet.
+//! The log is append-only. Entries that replace a conflicting tail (Raft paper, section 5.3) are written after it, and
+//! the later record wins. Synced data is thus never overwritten, and the sync watermark (`Mark`) never moves back.
 //!
-//! A log that rotted is not lost where other members hold what it held: [`renew`] puts its files aside and begins an
-//! empty one behind a state that another member gave, with the same HardState. When that is safe is not decided here
-//! (`node::recovering`).
+//! # Interrupted writes and corruption
+//!
+//! A crash may lose any part of the unsynced data. The log therefore ends at the first invalid record, unless the
+//! watermark shows that more was synced.
+//!
+//! The watermark, in the segment's head, records an end that was already durable. It is written with the next batch
+//! (same file and sync), or alone if none follows ([`LogStore::write_mark`]). An invalid record at or below it is
+//! corruption: the log is neither opened nor truncated, since the lost entries may have been acknowledged. By design,
+//! loss of a batch above the watermark goes undetected.
+//!
+//! If peers have the data, [`renew`] quarantines a corrupt log and starts an empty one after a peer's snapshot, keeping
+//! the HardState. `node::recovering` decides when that is safe.
 //!
 //! # Invariants
-//! - *Persisted means synced.* Only [`LogStore::persist`] makes a [`Persisted`], after the sync (`log_torture`: crash at
-//!   every file operation, any subset of unsynced sectors lost).
-//! - *Nothing is invented.* What an earlier life left behind a torn record never continues the chain: each opening
-//!   leaves a record of a new epoch, each use of a file has a new generation (`log_torture`, `torn_tail_stays_dead`).
-//! - *Term and vote never go back*, one vote in a term (asserts in `store.rs` and `hard_state.rs`; `log_torture`).
-//! - *No entry is of a later term than the HardState* (assert; HardState is synced first).
-//! - *A failed write or sync is final* (assert in `guarded`; `failed_sync_is_final`). It is never tried again: the
-//!   kernel may have dropped the pages and would report success. The process stops with [`EXIT_LOG`].
-//! - *Readers see only what is durable*, and check it again (`index_mut` follows the sync in `append_here`).
-//! - *Memory is bounded* by the log's size: 48 bytes for each 16 KiB of log, and one pair for each change of term.
 //!
-//! # Life of a batch
-//! 1. Raft's `Ready` becomes a [`LogBatch`]; those that wait while another is synced are merged.
-//! 2. If term or vote changed, both HardState slots are written and synced, one after the other.
-//! 3. The entries become records of about 64 KiB; one write, plus the 48-byte mark that names the batch before.
-//! 4. One `fdatasync`. Then readers are shown the entries, and the caller gets [`Persisted`].
-//! 5. Afterwards [`LogStore::prepare`] writes a piece of the next segment's zeros, if that is due.
+//! - Only [`LogStore::persist`] creates a [`Persisted`], after the sync (`log_torture` crashes at every file operation
+//!   and loses any subset of unsynced sectors).
+//! - Stale data after a torn record never rejoins the chain. Each open writes a record with a new epoch, and each reuse
+//!   of a file has a new generation (`log_torture`, `torn_tail_stays_dead`).
+//! - The term and vote never regress, and there is one vote per term (assertions in `store.rs` and `hard_state.rs`;
+//!   `log_torture`).
+//! - No entry has a later term than the HardState, which is synced first (assertion).
+//! - A failed write or sync stops the process with [`EXIT_LOG`] (assertion in `guarded`; `failed_sync_is_final`). It is
+//!   never retried, since the kernel may have dropped the pages and would report success.
+//! - Readers see only durable entries, and verify them again (`index_mut` follows the sync in `append_here`).
+//! - Memory use is 48 bytes per 16 KiB of log, plus one pair per term change.
 //!
-//! # Not here
-//! What entries mean (`state`), when the log may be cut (`node`), a cache of recent entries (`node`), repair from other
-//! members (`peer`). Sectors are taken to be written whole or not at all, and bytes of a page that a write does not
-//! change are taken to survive it; every SSD and disk that is sold promises both.
+//! # The path of a batch
+//!
+//! 1. Raft's `Ready` becomes a [`LogBatch`]. Batches that queue up during a sync are merged.
+//! 2. If the term or vote changed, both HardState slots are written and synced in turn.
+//! 3. The entries are written at once as records of about 64 KiB, plus the 48-byte watermark for the previous batch.
+//! 4. After one `fdatasync`, readers can see the entries and the caller receives [`Persisted`].
+//! 5. [`LogStore::prepare`] zero-fills a chunk of the next segment if one is due.
+//!
+//! # Scope and assumptions
+//!
+//! `state` interprets entries, `node` caches recent ones and decides when to truncate, and `peer` carries repairs. The
+//! log assumes, as commercial drives guarantee, that sector writes are atomic and that a write preserves the unchanged
+//! bytes of its page.
 //!
 //! References: Raft paper sections 5.1 to 5.3 and figure 2; thesis section 10.2.1; Alagappan et al., *Protocol-Aware
 //! Recovery for Consensus-Based Storage* (FAST 2018); Rebello et al., *Can Applications Recover from fsync Failures?*

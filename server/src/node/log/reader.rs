@@ -1,7 +1,7 @@
-//! Reading, from any thread, while another one writes.
+//! Reads durable entries from any thread, concurrently with the writer.
 //!
-//! Raft keeps what is not yet applied in its own cache; from here come the entries that a slow follower needs, and
-//! those between the flushed applied index and the end at a start. Only what is durable can be seen.
+//! Raft caches unapplied entries itself. This reader serves lagging followers, and the replay above the flushed applied
+//! index at start-up.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::types::{LogIndex, Term};
 
-/// What the writing side and the readers share. The lock is held for look-ups, never during a file operation.
+/// State shared by the writer and readers. The lock is never held during a file operation.
 pub(super) struct Shared<I: LogIo> {
     pub(super) io: Arc<I>,
     index: RwLock<Index<I::File>>,
@@ -29,7 +29,7 @@ impl<I: LogIo> Shared<I> {
         Self { io, index: RwLock::new(index), skipped }
     }
 
-    /// A panic while the lock is held stops the process, so what a poisoned one guards is never used for long.
+    /// Ignores lock poisoning, since a panic stops the process anyway.
     pub(super) fn index(&self) -> RwLockReadGuard<'_, Index<I::File>> {
         self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -67,23 +67,22 @@ impl<I: LogIo> LogReader<I> {
         self.shared.index().last()
     }
 
-    /// Term of an entry, of the one in front of the first too. From memory.
+    /// Returns an entry's term from memory. Also works for the entry before the first.
     #[must_use]
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         self.shared.index().term(index)
     }
 
-    /// Bytes of log from the entry on: what a restart that begins there has to replay, to about 16 KiB.
+    /// Returns the log bytes from `index` on, which a restart would replay. Accurate to about 16 KiB.
     #[must_use]
     pub fn bytes_from(&self, index: LogIndex) -> u64 {
         self.shared.index().bytes_from(index)
     }
 
-    /// Entries from `from` up to, not including, `to`, as many as fit `max_bytes` of data, but at least one.
+    /// Reads entries in `from..to`, up to `max_bytes` of data but at least one entry.
     ///
     /// # Errors
-    /// [`ReadError::Cut`] and [`ReadError::Unavailable`] if the log does not hold all of the range; the others mean
-    /// that the process has to stop.
+    /// [`ReadError::Cut`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are fatal.
     pub fn read(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, ReadError> {
         let mut out: Vec<LogEntry> = Vec::new();
         let mut bytes = 0;
@@ -91,7 +90,7 @@ impl<I: LogIo> LogReader<I> {
         while next < to {
             let found = self.find(next, to)?;
             let Some(records) = self.load(&found)? else {
-                // Cut or replaced while it was read: look again, and find out which.
+                // Truncated or replaced during the read. Repeat the lookup to find out which.
                 continue;
             };
             for entry in records {
@@ -122,13 +121,13 @@ impl<I: LogIo> LogReader<I> {
         index.find(next).ok_or(ReadError::Unavailable)
     }
 
-    /// The records of an extent, checked again on every read: bits rot on disks that were sound at the start. `None`
-    /// if the file was removed or put to another use meanwhile.
+    /// Reads an extent and verifies it, since corruption can occur after start-up. Returns `None` if the file has been
+    /// removed or reused.
     fn load(&self, found: &Found<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
         let extent = &found.extent;
         let mut buf = vec![0; extent.bytes as usize];
         if let Err(source) = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf) {
-            // A file that was removed gets shorter under those who have it open.
+            // A file being deleted shrinks even for readers that have it open.
             return self.unless_gone(found, |_| LogFailed::new("read", &found.file.name, source).into());
         }
         let buf = Bytes::from(buf);
@@ -149,7 +148,7 @@ impl<I: LogIo> LogReader<I> {
         Ok(Some(entries))
     }
 
-    /// What went wrong with an extent counts only if it is still a part of the log.
+    /// Returns the error only if the extent is still part of the log.
     fn unless_gone(
         &self,
         found: &Found<I::File>,

@@ -1,4 +1,4 @@
-//! One record of a segment: the entries of (a part of) one batch, or the note that the log was opened.
+//! Encodes segment records. A record holds all or part of a batch, or marks an opening of the log.
 //!
 //! ```text
 //!  0 u32 length of the body        16 u64 index of the first entry     40 u32 chain
@@ -6,10 +6,12 @@
 //!  8 u32 type: 1 entries, 2 opened 32 u64 commit index when written
 //! 12 u32 number of entries
 //! ```
-//! Little-endian. The *chain* is the crc32c over the previous record's chain (of the segment's header for the first
-//! record), then bytes 0 to 40, then the body: a record is valid only behind the very records it was written behind.
-//! Body of an entries record, per entry: `u32 length, u32 kind, u64 term, bytes`; indexes are consecutive. Body of an
-//! opened record: `u64 epoch`.
+//!
+//! Numbers are little-endian. The *chain* is the CRC32C of the previous chain (derived from the segment header for the
+//! first record), bytes 0 to 40, and the body. A record is thus valid only after its original predecessors.
+//!
+//! An entries record's body has `u32 length, u32 kind, u64 term, bytes` per entry, with consecutive indexes. An opened
+//! record's body is `u64 epoch`.
 
 use bytes::Bytes;
 
@@ -17,21 +19,20 @@ use super::entry::{EntryKind, LogEntry};
 use crate::types::{LogIndex, Term};
 
 pub(super) const HEADER: usize = 44;
-/// In front of each entry's bytes.
+/// Size of the header before each entry's data.
 pub(super) const ENTRY_HEADER: usize = 16;
 
-/// No index, term, counter or length in a log comes near it, so that what follows from one is a number too. Where one does,
-/// the checksum is good and the rest is not ours.
+/// Upper bound on stored indexes, terms, counters and lengths, so that arithmetic cannot overflow. Data beyond it is
+/// invalid even if its checksum matches.
 pub(super) const NUMBER_END: u64 = 1 << 63;
 
-/// A record takes no further entry once its body has this size. A reader that wants one entry reads a whole record to
-/// check it, and this is what it costs at most (unless a single entry is larger).
+/// Maximum body size, unless a single entry is larger. Bounds the bytes read to verify one entry.
 const BODY_TARGET: usize = 64 * 1024;
 
 const ENTRIES: u32 = 1;
 const OPENED: u32 = 2;
 
-/// What a record says besides its entries.
+/// A record's header fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) generation: u32,
@@ -46,7 +47,7 @@ pub(super) enum Content {
     Opened { epoch: u64 },
 }
 
-/// A record that was found sound.
+/// A validated record.
 #[derive(Debug)]
 pub(super) struct Record<'a> {
     pub(super) meta: Meta,
@@ -62,9 +63,9 @@ pub(super) enum Parsed<'a> {
     Record(Record<'a>),
     /// The buffer ends inside the record, which has this length.
     Need(usize),
-    /// Not a record of this segment's generation: untouched zeros or an earlier life of the file.
+    /// Not a record of this generation: zeros, or data from an earlier use of the file.
     Blank,
-    /// Meant to be a record of this generation, but not sound.
+    /// Tagged with this generation, but invalid.
     Broken,
 }
 
@@ -103,8 +104,8 @@ pub(super) fn write_entries(
 /// Length of the opened record.
 pub(super) const OPENED_LEN: usize = HEADER + 8;
 
-/// Appends the record that each opening of the log leaves. Its epoch is new every time, so no record that an earlier
-/// life left behind a torn one can ever continue the chain again.
+/// Appends the record written at each open. Its epoch is unique, so stale records after a torn one can never rejoin the
+/// chain.
 pub(super) fn write_opened(out: &mut Vec<u8>, meta: Meta, epoch: u64, chain: u32) -> u32 {
     let start = begin(out, meta, OPENED, 0, 8);
     out.extend_from_slice(&epoch.to_le_bytes());
@@ -137,7 +138,7 @@ fn chained(previous: u32, header: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc, header), body)
 }
 
-/// Reads the record at the start of `buf`; `room` is what the segment has left from there.
+/// Parses the record at the start of `buf`. `room` is the number of bytes left in the segment.
 pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> Parsed<'_> {
     if room < HEADER {
         return Parsed::Blank;
@@ -145,7 +146,7 @@ pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> 
     if buf.len() < HEADER {
         return Parsed::Need(HEADER);
     }
-    // A record of length zero with generation zero is what zero-filled space looks like; generations begin at 1.
+    // Zero-filled space has generation 0, and real generations start at 1.
     if u32_at(buf, 4) != generation {
         return Parsed::Blank;
     }
@@ -178,7 +179,7 @@ pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> 
 }
 
 impl Record<'_> {
-    /// The entries fill the body exactly. Costs a walk over the entry headers, and lets the accessors below trust it.
+    /// Checks that the numbers are in range and the entries fill the body exactly. The accessors below rely on this.
     fn is_whole(&self) -> bool {
         let Meta { first, prev_term, commit, .. } = self.meta;
         if [first.0, prev_term.0, commit.0].into_iter().any(|number| number >= NUMBER_END) {
@@ -208,7 +209,7 @@ impl Record<'_> {
         self.places().map(|(_, term, _)| term)
     }
 
-    /// The entries, sharing the buffer that the record was parsed from; `start` is the record's place in it.
+    /// Returns the entries as slices of `buffer`, in which the record begins at `start`.
     pub(super) fn entries<'b>(&'b self, buffer: &'b Bytes, start: usize) -> impl Iterator<Item = LogEntry> + 'b {
         self.places().zip(self.meta.first.0..).map(move |((kind, term, range), index)| LogEntry {
             index: LogIndex(index),

@@ -1,7 +1,6 @@
-//! Opening: decide what the log holds, from bytes of which any unsynced part may be missing, and tell a tail that was
-//! torn from a disk that lost what it had promised.
+//! Determines the log's contents at open, distinguishing an interrupted write from corruption.
 //!
-//! Nothing is written before all of it was read and judged.
+//! Any unsynced data may be missing. Nothing is written until the whole log has been read and validated.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,17 +19,17 @@ use crate::{
     types::{LogIndex, Term},
 };
 
-/// Read at a time while scanning; a longer record makes it grow.
+/// Bytes read at a time during a scan. Grows for a longer record.
 const WINDOW: u64 = 1024 * 1024;
 
-/// A tail that was cut because its batch was never reported as durable.
+/// An interrupted write, truncated because its batch was never reported as durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: String,
     pub offset: u64,
 }
 
-/// What was found, and nothing written yet.
+/// The result of validating a log, before anything is written.
 pub(super) struct Judged<I: LogIo> {
     pub(super) hard: HardStateFile<I>,
     pub(super) index: Index<I::File>,
@@ -42,7 +41,7 @@ pub(super) struct Judged<I: LogIo> {
     pub(super) torn: Option<TornTail>,
     /// Files that no segment of the log uses.
     pub(super) free: Vec<Arc<SegmentFile<I::File>>>,
-    /// Above every file and every generation that was seen.
+    /// Greater than every file number seen, as `next_generation` is for generations.
     pub(super) next_slot: u64,
     pub(super) next_generation: u64,
     pub(super) skipped: Vec<(LogIndex, Term)>,
@@ -53,8 +52,8 @@ pub(super) struct Found<F> {
     pub(super) header: Option<Header>,
 }
 
-/// Makes an empty log, or finishes the making that a crash cut short. The HardState file gets its name last and before
-/// the first record, so without it there can be no record.
+/// Creates an empty log, or redoes an interrupted creation. The HardState file is renamed into place last, before the
+/// first record, so no record can exist without it.
 pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<(), OpenError> {
     let names = list(io)?;
     for name in &names {
@@ -79,7 +78,7 @@ pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<()
         prev_end: 0,
         prev_chain: 0,
     };
-    // Numbered above what was removed: a removal that a crash undoes must not collide with it.
+    // Use a number above those of the deleted files, which a crash might bring back.
     let slot = names.iter().filter_map(|name| segment::slot_of(name)).max().map_or(0, |slot| slot + 1);
     let file = Spares::new(Arc::clone(io), size, slot).take()?;
     io.write_at(&file.file, 0, &header.head()).map_err(|source| LogFailed::new("write", &file.name, source))?;
@@ -115,7 +114,7 @@ pub(super) fn look<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found<I::File>, 
         let mut head = [0; 512];
         io.read_at(&file, 0, &mut head).map_err(|source| LogFailed::new("read", name, source))?;
         match Header::decode(&head) {
-            // A file shorter than its header says lost its end, and with it possibly records.
+            // A file shorter than its header states has been truncated and may have lost records.
             HeaderRead::Header(found) if found.size <= len => header = Some(found),
             HeaderRead::Newer(found) => {
                 let file = name.to_owned();
@@ -216,7 +215,7 @@ struct Reading<'a, I: LogIo> {
 }
 
 impl<I: LogIo> Reading<'_, I> {
-    /// A segment with another behind it: the next header says where it ended, and it was synced before that was said.
+    /// Reads a closed segment. It was synced before the next header recorded its end.
     fn closed(&mut self, header: &Header, file: &Arc<SegmentFile<I::File>>, next: &Header) -> Result<(), OpenError> {
         let (end, chain, _) = self.read(header, file, next.prev_end, None)?;
         let damage = if end != next.prev_end || chain != next.prev_chain {
@@ -229,7 +228,7 @@ impl<I: LogIo> Reading<'_, I> {
         Err(self.rotten(file, end, damage, next.prev_index))
     }
 
-    /// The segment that was written last: its mark says what must be there, and behind it anything may be.
+    /// Reads the active segment. Data up to its watermark must be intact, and anything may follow.
     fn open_end(
         &mut self,
         header: &Header,
@@ -245,8 +244,8 @@ impl<I: LogIo> Reading<'_, I> {
         Ok((end, chain, mark, torn))
     }
 
-    /// Reads one segment's records up to the first that is not sound; says where that is, the chain there, and whether
-    /// something was torn there.
+    /// Reads a segment up to its first invalid record. Returns that offset, the chain there, and whether the record is
+    /// torn.
     fn read(
         &mut self,
         header: &Header,
@@ -295,7 +294,7 @@ fn placed(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Opti
     })
 }
 
-/// Folds equal neighbours: a batch of a thousand entries is nearly always of one term.
+/// Run-length encodes terms, since a batch nearly always has just one.
 pub(super) fn runs(terms: impl Iterator<Item = Term>) -> Vec<(Term, u64)> {
     let mut runs: Vec<(Term, u64)> = Vec::with_capacity(1);
     for term in terms {
@@ -310,11 +309,11 @@ pub(super) fn runs(terms: impl Iterator<Item = Term>) -> Vec<(Term, u64)> {
 struct Scanned {
     end: u64,
     chain: u32,
-    /// What stands at the end was meant to be a record of this segment.
+    /// The data at `end` is a broken record of this generation.
     torn: bool,
 }
 
-/// Walks the chain from the segment's first record; `visit` gets each sound record's place and the chain in front.
+/// Scans a segment, calling `visit` with each valid record, its offset and the preceding chain.
 fn scan<I: LogIo>(
     io: &I,
     file: &SegmentFile<I::File>,
@@ -324,8 +323,7 @@ fn scan<I: LogIo>(
 ) -> Result<Scanned, LogFailed> {
     let (mut offset, mut chain) = (RECORDS, header.seed());
     let (mut window, mut window_at, mut wanted) = (Vec::new(), offset, record::HEADER as u64);
-    // Ends because each turn either moves `offset` towards `limit`, makes the window long enough for the record at
-    // `offset`, or returns.
+    // Terminates because each iteration advances `offset`, enlarges the window to fit the current record, or returns.
     loop {
         let room = limit.saturating_sub(offset);
         if window_at + (window.len() as u64) < offset + wanted.min(room) {

@@ -1,17 +1,18 @@
-//! A log that lost synced data, or does not fit the state any more, gives way to an empty one behind a state that another
-//! member gave. HardState stays: it is whole, and says which votes were given.
+//! Replaces a log that is corrupt or inconsistent with the state by an empty one that starts after a peer's snapshot.
+//! The intact HardState, with its votes, is kept.
 //!
-//! The old files are put aside under the names `NNNNNNNN.seg.aside-EPOCH` and `hard-state.aside-EPOCH`, where the epoch
-//! is that of the last opening. Nothing is ever written over them, and only a person removes them. When [`MAX_ASIDE`]
-//! logs stand aside already no other one is: a disk that loses data again and again is not to be trusted.
+//! The old files are quarantined as `NNNNNNNN.seg.aside-EPOCH` and `hard-state.aside-EPOCH`, with the epoch of the last
+//! open. They are never overwritten, and only an operator deletes them. At most [`MAX_ASIDE`] logs are quarantined,
+//! since a disk that keeps losing data cannot be trusted.
 //!
-//! # A crash in between
-//! 1. Files are put aside. With some of them gone the log is as rotten as before: the newest segment is missing, or one
-//!    that it links to. The next start recovers again, and finds the rest under the same epoch.
-//! 2. The new segment is made under a name of its own and gets a segment's name when it is whole. It is of a generation
-//!    that HardState does not name, so it is no part of the log.
-//! 3. HardState names it, as its first segment and its last. Either of its slots tells a log that is rotten or one that
-//!    is new and empty, and in both of them the votes are the same: this is the step that counts.
+//! # Crash safety
+//!
+//! 1. The files are quarantined. After a crash here a segment is missing, so the log is still corrupt. The next start
+//!    recovers again under the same epoch.
+//! 2. The new segment is written under a temporary name and renamed. The HardState does not list its generation, so it
+//!    is not yet part of the log.
+//! 3. The HardState lists it as the only segment. This is the commit point: each slot describes either the corrupt log
+//!    or the empty one, with the same votes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,30 +26,30 @@ use super::{
 };
 use crate::types::{LogIndex, Term};
 
-/// Logs that may stand aside. At the log's usual bounds each takes a few hundred MiB.
+/// Maximum quarantined logs. Each typically takes a few hundred MiB.
 pub const MAX_ASIDE: usize = 3;
 
 /// Between a file's name and the epoch.
 const ASIDE: &str = ".aside-";
-/// Where files are made before they get their names; found after a crash they mean nothing.
+/// Temporary file names. Such files are discarded if left by a crash.
 const NEW_SEGMENT: &str = "segment.new";
 const NEW_ASIDE: &str = "aside.new";
-/// Written at a time while a segment is made, as [`super::spare`] does.
+/// Bytes written at a time when creating a segment, as in [`super::spare`].
 const CHUNK: u64 = 1 << 20;
 
-/// What is known of a log that is not opened.
+/// The surviving metadata of a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ruin {
     pub hard_state: super::HardState,
-    /// Of the files that are put aside.
+    /// The epoch used to name the quarantined files.
     pub epoch: u64,
 }
 
 impl Ruin {
-    /// Whether another log can take this one's place.
+    /// Checks that the log can be replaced.
     ///
     /// # Errors
-    /// If HardState is not whole, which only another id mends, or too many logs were put aside.
+    /// Fails if the HardState is lost, which requires a new member ID, or if too many logs are quarantined.
     pub fn look<I: LogIo>(io: I, log_id: u64) -> Result<Self, OpenError> {
         let io = Arc::new(io);
         if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
@@ -65,14 +66,14 @@ impl Ruin {
     }
 }
 
-/// Puts the log aside and makes an empty one behind the entry `base`, in `term` at least. The names of what was put aside
-/// come back. The log is opened as always afterwards.
+/// Quarantines the log and creates an empty one after entry `base`, with a term of at least `term`. Returns the
+/// quarantined file names. The log can then be opened normally.
 ///
 /// # Errors
-/// See [`OpenError`]. It can be tried again with the next start.
+/// See [`OpenError`]. The next start can retry.
 ///
 /// # Panics
-/// If the entry is of a later term than `term`.
+/// Panics if `base` has a later term than `term`.
 pub fn renew<I: LogIo>(
     io: I,
     options: LogOptions,
@@ -99,7 +100,7 @@ pub fn renew<I: LogIo>(
         slot.first_generation = header.generation;
         slot.active_generation = header.generation;
         slot.hard_state.commit = base.0;
-        // In a later term than its own this member has given no vote: it would know of that term.
+        // This member cannot have voted in a term later than its stored one.
         if term > slot.hard_state.term {
             slot.hard_state.term = term;
             slot.hard_state.vote = None;
@@ -109,7 +110,7 @@ pub fn renew<I: LogIo>(
     Ok(names.into_iter().filter(|name| epoch_of(name) == Some(before.epoch)).collect())
 }
 
-/// The epoch of a file that was put aside.
+/// Returns the epoch in a quarantined file's name.
 fn epoch_of(name: &str) -> Option<u64> {
     name.split_once(ASIDE)?.1.parse().ok()
 }
@@ -137,11 +138,11 @@ fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
         }
         seen.generation = seen.generation.max(header.map_or(0, |header| header.generation));
         match header {
-            // Made by an attempt that a crash ended, or prepared for the old log: it holds nothing.
+            // Empty: left by an interrupted attempt, or preallocated for the old log.
             Some(header) if header.generation > slot.active_generation => remove(io, name)?,
-            // An old segment's file that waited to be used again.
+            // A spare file awaiting reuse.
             Some(header) if header.generation < slot.first_generation => {}
-            // Without a head that can be read it may be the very segment that is missing.
+            // A file with an unreadable header may be the missing segment.
             _ => {
                 let failed = |source| LogFailed::new("put aside", name, source);
                 // A renaming would silently replace it.
@@ -156,7 +157,7 @@ fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
     Ok(seen)
 }
 
-/// For whoever looks into what happened: the segments alone do not say which of them were the log.
+/// Copies the HardState for diagnosis. The segments alone do not show which of them formed the log.
 fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<(), LogFailed> {
     if names.iter().any(|name| name == to) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The head of a segment file: who it is, and how much of it is known to be durable.
+//! The head of a segment file: its header and two sync watermarks (marks).
 //!
 //! ```text
 //!     0 header: 8 magic, u32 version, u32 0, u64 log id, u64 generation, u64 size, u64 previous generation,
@@ -7,8 +7,9 @@
 //!  8192 mark B
 //! 12288 records
 //! ```
-//! Each part has a page of its own, so that a torn write of one cannot harm another even where the device writes
-//! 4 KiB at a time. The header is written once, when the file takes up a new generation.
+//!
+//! Each part has its own page, so that a torn write cannot damage another part, even on a device with 4 KiB sectors.
+//! The header is written once per generation.
 
 use super::record::{NUMBER_END, u32_at, u64_at};
 use crate::types::{LogIndex, Term};
@@ -21,11 +22,11 @@ pub(super) const RECORDS: u64 = 3 * PAGE as u64;
 const HEADER_LEN: usize = 80;
 const MARK_LEN: usize = 48;
 
-/// The head of one segment, and what it says about the one before it, which was whole and synced when this was written.
+/// A segment's header. It also describes the previous segment, which was complete and synced before this was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) log_id: u64,
-    /// Rises with each use of any file, so that what an earlier use left in the file is never taken for a record.
+    /// Increases with each use of any file, so that stale contents are never parsed as records.
     pub(super) generation: u64,
     pub(super) size: u64,
     /// 0 where the log begins.
@@ -36,11 +37,11 @@ pub(super) struct Header {
     pub(super) prev_chain: u32,
 }
 
-/// Everything in front of `end` was synced.
+/// A sync watermark: everything before `end` was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) generation: u64,
-    /// The higher one of two valid marks counts.
+    /// Of two valid watermarks, the one with the higher counter is current.
     pub(super) counter: u64,
     pub(super) end: u64,
     pub(super) last: LogIndex,
@@ -48,7 +49,7 @@ pub(super) struct Mark {
     pub(super) chain: u32,
 }
 
-/// What the first bytes of a file turned out to be.
+/// The result of decoding a segment header.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HeaderRead {
     Header(Header),
@@ -82,7 +83,7 @@ impl Header {
         if version != VERSION {
             return HeaderRead::Newer(version);
         }
-        // All but the log's id.
+        // Range-check every number except the log ID.
         if (24..72).step_by(8).any(|at| u64_at(buf, at) >= NUMBER_END) {
             return HeaderRead::None;
         }
@@ -98,18 +99,18 @@ impl Header {
         })
     }
 
-    /// The chain that the first record continues. It covers the log id, which is random, so that nobody who writes
-    /// values can prepare bytes that would pass for a record where a torn one left a hole.
+    /// Returns the initial chain value. It covers the random log ID, so a client cannot craft a value that would parse
+    /// as a record after a torn write.
     pub(super) fn seed(&self) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c(b"seed"), &self.encode())
     }
 
-    /// The low half, as records carry it.
+    /// Returns the low half of the generation, as stored in records.
     pub(super) fn tag(&self) -> u32 {
         tag(self.generation)
     }
 
-    /// Header and both marks, as they stand before the first record.
+    /// Encodes the header and both watermarks of an empty segment.
     pub(super) fn head(&self) -> Vec<u8> {
         let mut out = vec![0; 3 * PAGE];
         out[..HEADER_LEN].copy_from_slice(&self.encode());
@@ -121,7 +122,7 @@ impl Header {
         out
     }
 
-    /// Nothing but the head is durable.
+    /// Returns a watermark that covers no records.
     pub(super) fn first_mark(&self, counter: u64) -> Mark {
         Mark {
             generation: self.generation,
@@ -133,7 +134,7 @@ impl Header {
         }
     }
 
-    /// The mark that counts, of those in a head; `None` if neither can be read.
+    /// Returns the latest valid watermark, or `None` if both are unreadable.
     pub(super) fn read_marks(&self, head: &[u8]) -> Option<Mark> {
         let marks = [PAGE, 2 * PAGE].map(|at| Mark::decode(&head[at..at + MARK_LEN], self.generation));
         marks.into_iter().flatten().max_by_key(|mark| mark.counter)
@@ -147,7 +148,7 @@ pub(super) fn tag(generation: u64) -> u32 {
 }
 
 impl Mark {
-    /// The two places take turns.
+    /// Returns the watermark's offset, which alternates between the two slots.
     pub(super) fn place(&self) -> u64 {
         PAGE as u64 * (1 + self.counter % 2)
     }
@@ -179,8 +180,8 @@ impl Mark {
     }
 }
 
-/// `Io` names of segment files. The name says nothing: which part of the log a file holds stands in its header, so
-/// that a file can be used again without renaming it.
+/// Returns a segment file's name. Only the header identifies its position in the log, so a file can be reused without
+/// renaming.
 pub(super) fn file_name(slot: u64) -> String {
     format!("{slot:08x}.seg")
 }

@@ -1,21 +1,22 @@
-//! Files for the segments to come.
+//! Preallocates and recycles segment files.
 //!
-//! A segment is written over bytes that the file already has, so that a sync has no file length or extent to write
-//! down beside the data. A file that an old segment no longer needs already has them; a new one gets its zeros piece by
-//! piece while the segment before it fills up, so that no batch waits for all of them.
+//! A segment overwrites existing bytes, so a sync need not update the file's length or extents. A recycled file is
+//! ready as is. A new one is zero-filled in chunks while the current segment fills, so no batch waits for all of it.
 //!
-//! A disk without room for zeros stops the log only when it needs the file, and only if there is nothing to let go
-//! ([`LogIo::make_room`]). A *sync* that fails for lack of room is as final as any: something was written before it.
+//! A full disk during zero-filling stops the log only when the file is needed and no ballast is left
+//! ([`LogIo::make_room`]). A *sync* that fails for lack of space is as fatal as any other, because data was written
+//! before it.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use super::{failure::LogFailed, index::SegmentFile, io::LogIo, segment};
 
-/// Zeros written at a time, for as many bytes that the log took: the file is ready when the segment in front is full.
+/// Zeros are written in chunks of this size at the rate the log grows, so the file is ready when the current segment is
+/// full.
 const CHUNK: u64 = 1024 * 1024;
 
-/// Whole files kept for later; a cut that frees more gives the disk its space back. One is what steady writing needs,
-/// the second absorbs a cut that frees two segments at once.
+/// Maximum spare files; any more are deleted. Steady writing needs one, and the second absorbs a truncation that frees
+/// two segments.
 const KEEP: usize = 2;
 
 pub(super) struct Spares<I: LogIo> {
@@ -23,10 +24,10 @@ pub(super) struct Spares<I: LogIo> {
     size: u64,
     /// Oldest first; each has at least `size` bytes.
     whole: VecDeque<Arc<SegmentFile<I::File>>>,
-    /// Still being filled, up to here.
+    /// The file being zero-filled, and its length so far.
     partial: Option<(SegmentFile<I::File>, u64)>,
     next_slot: u64,
-    /// Bytes the log took for which no zeros were written yet.
+    /// Bytes appended to the log that are not yet matched by zeros.
     owed: u64,
 }
 
@@ -35,26 +36,25 @@ impl<I: LogIo> Spares<I> {
         Self { io, size, whole: VecDeque::new(), partial: None, next_slot, owed: 0 }
     }
 
-    /// Takes in a file that no segment of the log uses.
+    /// Keeps an unused segment file as a spare, or deletes it.
     pub(super) fn give(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
         let len = self.io.len(&file.file).map_err(|source| LogFailed::new("measure", &file.name, source))?;
         if len == self.size && self.whole.len() < KEEP {
             self.whole.push_back(file);
             return Ok(());
         }
-        // The removal need not be durable: the file would come back, whole or shorter, as one that no segment uses.
+        // The deletion need not be durable: after a crash the file, possibly shorter, would still be unused.
         self.io.unlink(&file.name).map_err(|source| LogFailed::new("remove", &file.name, source))
     }
 
-    /// Counts what the log took since.
+    /// Records bytes appended to the log.
     pub(super) fn owe(&mut self, bytes: u64) {
         if self.whole.is_empty() {
             self.owed += bytes;
         }
     }
 
-    /// Writes as many zeros as are owed, at most one chunk of them. A full disk is no failure here: nothing relies on
-    /// these zeros yet, and the log can go on in the file that it has.
+    /// Writes one chunk of zeros if it is due. Ignores a full disk, since nothing needs the spare yet.
     pub(super) fn prepare(&mut self) -> Result<(), LogFailed> {
         if !self.whole.is_empty() {
             self.owed = 0;
@@ -70,7 +70,7 @@ impl<I: LogIo> Spares<I> {
         Ok(())
     }
 
-    /// A whole file, finished on the spot if need be.
+    /// Returns a full-size file, zero-filling it now if necessary.
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
         while self.whole.is_empty() {
             match self.fill() {
@@ -110,12 +110,12 @@ impl<I: LogIo> Spares<I> {
         let chunk = CHUNK.min(self.size - filled);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         if let Err(source) = self.io.write_at(&file.file, filled, &zeros) {
-            // What is there of this chunk is written again: the file is kept for that.
+            // Keep the file, so that this chunk can be retried.
             let failed = LogFailed::new("fill", &file.name, source);
             self.partial = Some((file, filled));
             return Err(failed);
         }
-        // Synced piece by piece: one sync over the whole file would stall the log's own syncs on the same disk.
+        // Sync each chunk. One sync of the whole file would stall the log's own syncs.
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         if filled + chunk == self.size {
             self.whole.push_back(Arc::new(file));

@@ -1,4 +1,4 @@
-//! The writing side: one owner, one thread.
+//! The log's writer, owned by a single thread.
 
 use std::sync::Arc;
 
@@ -25,31 +25,31 @@ pub struct LogOptions {
     /// Bytes of a segment file, its head included. Takes effect from the next segment on. A larger entry gets a segment of
     /// its own size.
     pub segment_bytes: u64,
-    /// Random number of this member's data folder; files with another one are refused.
+    /// The data directory's random incarnation. Files with a different one are rejected.
     pub log_id: u64,
-    /// The member has run before, so an empty folder means that its votes are lost.
+    /// The member has run before, so an empty directory means that its votes are lost.
     pub must_exist: bool,
 }
 
 impl LogOptions {
-    /// Large enough that making a segment is rare, small enough that a cut gives space back soon.
+    /// Default segment size. Keeps new segments rare, while truncation still frees space promptly.
     pub const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
-    /// The smallest that is of use, for tests: the head and a few records.
+    /// Minimum segment size, for tests: the head and a few records.
     pub const MIN_SEGMENT_BYTES: u64 = 16 * 1024;
 }
 
-/// What an opened log holds.
+/// The contents of a log when it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// `commit` may lie above or below what was committed to the state, and above `last`: clamp it.
+    /// The caller must clamp `commit`, which may be below the applied index or above `last`.
     pub hard_state: HardState,
     pub first: LogIndex,
     pub last: LogIndex,
     pub last_term: Term,
-    /// Index and term in front of `first`.
+    /// Index and term of the entry before `first`.
     pub base: (LogIndex, Term),
     pub torn: Option<TornTail>,
-    /// One of the two HardState slots was damaged; it has been written anew.
+    /// One of the two HardState slots was damaged and has been rewritten.
     pub repaired_hard_state: bool,
     /// How often this log was opened, this time included.
     pub epoch: u64,
@@ -64,13 +64,14 @@ pub struct LogStore<I: LogIo> {
     spares: Spares<I>,
     active: Active<I>,
     next_generation: u64,
-    /// Commit index as of the last batch that is on disk. Whatever lies at or below it *and* on disk is committed. The
-    /// commit index of a batch must not be written before its entries are: they may replace a conflicting tail, and
-    /// after a crash in between the old tail would pass for committed.
+    /// Commit index as of the last synced batch. Every on-disk entry at or below it is committed.
+    ///
+    /// A batch's commit index must not be written before its entries. They may replace a conflicting tail, which would
+    /// appear committed after a crash in between.
     commit: LogIndex,
     /// Reused for each write.
     buffer: Vec<u8>,
-    /// A call failed: nothing may be written or promised any more.
+    /// A file operation failed, so nothing more may be written or acknowledged.
     failed: bool,
 }
 
@@ -78,15 +79,15 @@ pub struct LogStore<I: LogIo> {
 struct Active<I: LogIo> {
     header: Header,
     file: Arc<SegmentFile<I::File>>,
-    /// Where the next record goes; everything in front is synced.
+    /// Offset of the next record. Everything before it is synced.
     end: u64,
     chain: u32,
-    /// The newest mark.
+    /// The latest sync watermark.
     mark: Mark,
 }
 
 impl<I: LogIo> LogStore<I> {
-    /// Opens the log, makes an empty one if there is none, and cuts a torn tail.
+    /// Opens or creates the log, and truncates any interrupted write.
     ///
     /// # Errors
     /// See [`OpenError`]. Unless it is [`OpenError::Failed`], no file was changed.
@@ -106,8 +107,7 @@ impl<I: LogIo> LogStore<I> {
         Ok(Self::take_over(io, size, judged)?)
     }
 
-    /// The first writes of this life: a new epoch, and the record that separates what follows from whatever an
-    /// earlier life left behind the end.
+    /// Performs the first writes of this boot: a new epoch, and a record that invalidates any stale data after the end.
     fn take_over(io: Arc<I>, segment_bytes: u64, judged: Judged<I>) -> Result<(Self, Recovered), LogFailed> {
         let Judged { hard, index, active, end, chain, mark, commit, torn, free, next_slot, next_generation, skipped } =
             judged;
@@ -129,8 +129,8 @@ impl<I: LogIo> LogStore<I> {
         for file in free {
             store.spares.give(file)?;
         }
-        // What was read may stand in a cache only: the process alone may have crashed, and power may fail next. A mark
-        // must never name it before it is durable, and the names of the files must be durable as well.
+        // After a process crash, the data just read may exist only in the page cache. Make it and the file names
+        // durable before a watermark covers it.
         store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log folder", source))?;
         store.write_again()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
@@ -157,12 +157,13 @@ impl<I: LogIo> LogStore<I> {
         Ok((store, recovered))
     }
 
-    /// Writes once more what was read but is not known to be durable. A sync that fails in an earlier life leaves its
-    /// pages readable and *clean*, so that the next sync succeeds without writing them (Rebello and others, "Can
-    /// Applications Recover from fsync Failures?", ATC 2020). The mark itself is believed: it names what was synced
-    /// before it was written.
+    /// Rewrites data that is readable but not known to be durable.
+    ///
+    /// A failed sync in an earlier run leaves its pages readable and *clean*, so the next sync succeeds without writing
+    /// them (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). Data below the watermark is
+    /// trusted, since it was synced before the watermark was written.
     fn write_again(&self) -> Result<(), LogFailed> {
-        // Large enough to be quick, small enough to be nothing beside the rest.
+        // Large enough to be fast, with negligible memory use.
         const CHUNK: u64 = 1 << 20;
         let active = &self.active;
         let unproven = active.mark.end.clamp(RECORDS, active.end)..active.end;
@@ -187,15 +188,17 @@ impl<I: LogIo> LogStore<I> {
         LogReader::new(Arc::clone(&self.shared))
     }
 
-    /// Makes a batch durable: HardState first, if term or vote changed, so that no entry is ever of a later term than
-    /// the one remembered; then the entries in one write and **one** sync.
+    /// Makes a batch durable.
+    ///
+    /// A changed term or vote is synced first, so that no entry has a later term than the HardState. The entries then
+    /// take one write and one sync.
     ///
     /// # Errors
-    /// Final: the process has to stop.
+    /// Any error is fatal to the process.
     ///
     /// # Panics
-    /// If the entries are not consecutive, leave a gap, replace what is committed or cut, or a term goes back: raft
-    /// broke its own rules, and this member must stop before it promises anything.
+    /// Panics if the entries are not consecutive, leave a gap, or replace committed or truncated ones, or if a term
+    /// decreases. These violate Raft's rules, so the member must stop before acknowledging anything.
     pub fn persist(&mut self, batch: &LogBatch) -> Result<Persisted, LogFailed> {
         self.guarded(|store| {
             if let Some(state) = batch.hard_state {
@@ -218,11 +221,11 @@ impl<I: LogIo> LogStore<I> {
         })
     }
 
-    /// Writes down how far the log is synced, so that a loss up to here is recognised. Each batch does this for the
-    /// one before it; this is for the last one, when none follows for a while and at a clean stop.
+    /// Writes the sync watermark, so that a loss up to here is detected. Each batch does this for the previous one, so
+    /// call this only when idle or at a clean stop.
     ///
     /// # Errors
-    /// Final: the process has to stop.
+    /// Any error is fatal to the process.
     pub fn write_mark(&mut self) -> Result<(), LogFailed> {
         if !self.wants_mark() {
             return Ok(());
@@ -233,26 +236,26 @@ impl<I: LogIo> LogStore<I> {
         })
     }
 
-    /// The last batch is not yet named by a mark.
+    /// Returns whether the last batch is above the sync watermark.
     #[must_use]
     pub fn wants_mark(&self) -> bool {
         self.active.mark.end < self.active.end
     }
 
-    /// Prepares the next segment a little. To be called after a batch was reported: it writes at most 1 MiB, for each
-    /// MiB that was appended. A store that is never asked still works, but a batch waits now and then.
+    /// Zero-fills up to 1 MiB of the next segment per MiB appended. Call after acknowledging a batch. Without it the
+    /// store still works, but some batches stall.
     ///
     /// # Errors
-    /// Final: the process has to stop.
+    /// Any error is fatal to the process.
     pub fn prepare(&mut self) -> Result<(), LogFailed> {
         self.guarded(|store| store.spares.prepare())
     }
 
-    /// Lets segments go that hold only entries below `index`. The caller keeps what raft, the state's replay and slow
-    /// followers need. Afterwards [`LogReader::first_index`] is at or below `index`.
+    /// Drops the segments that hold only entries below `index`, leaving [`LogReader::first_index`] at or below it. The
+    /// caller must keep the entries needed by Raft, replay and slow followers.
     ///
     /// # Errors
-    /// Final: the process has to stop.
+    /// Any error is fatal to the process.
     pub fn cut_below(&mut self, index: LogIndex) -> Result<(), LogFailed> {
         let keep = self.shared.index().keep_from(index);
         if self.shared.index().generations().next() == Some(keep) {
@@ -261,19 +264,18 @@ impl<I: LogIo> LogStore<I> {
         self.guarded(|store| store.drop_before(keep))
     }
 
-    /// Begins anew behind a snapshot: the log is empty and its next index is `index + 1`. What was there is gone.
+    /// Discards all entries and restarts the log after a snapshot, at `index + 1`.
     ///
     /// # Errors
-    /// Final: the process has to stop.
+    /// Any error is fatal to the process.
     ///
     /// # Panics
-    /// If the log begins as far already, or the entry is of a later term than the HardState's.
+    /// Panics if the log already starts after `index`, or if `term` is later than the HardState's.
     pub fn reset(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
         self.guarded(|store| store.begin_behind(index, term))
     }
 
-    /// The old log is whole until HardState names the new segment, and gone from then on: a crash leaves one or the
-    /// other.
+    /// Restarts the log atomically: the old one stays intact until the HardState lists the new segment.
     fn begin_behind(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
         assert!(index > self.shared.index().base().0, "the log does not go back to entry {index}");
         assert!(term <= self.hard.now().hard_state.term, "an archive of a later term than the HardState's");
@@ -296,7 +298,8 @@ impl<I: LogIo> LogStore<I> {
         dropped.into_iter().try_for_each(|file| self.spares.give(file))
     }
 
-    /// A failed store stays failed: what the failed call did is unknown, and a later sync that succeeds proves nothing.
+    /// Runs `work` and makes any failure permanent. A failed call's effect is unknown, and a later successful sync
+    /// proves nothing.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, LogFailed>) -> Result<T, LogFailed> {
         assert!(!self.failed, "the process stops after a failed write or sync");
         let result = work(self);
@@ -318,7 +321,7 @@ impl<I: LogIo> LogStore<I> {
         Ok(())
     }
 
-    /// Otherwise the commit index goes with the next entries, and none may follow.
+    /// Persists the commit index now, instead of with later entries that may never come.
     fn keep_commit(&mut self) -> Result<(), LogFailed> {
         let commit = self.commit.min(self.last());
         if self.hard.now().hard_state.commit < commit {
@@ -358,7 +361,7 @@ impl<I: LogIo> LogStore<I> {
         assert!(last <= Some(self.hard.now().hard_state.term), "an entry of a later term than the HardState's");
     }
 
-    /// Writes what fits into the active segment, and returns how many entries that were.
+    /// Writes as many entries as fit in the active segment, and returns their number.
     fn append_here(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<usize, LogFailed> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
@@ -391,7 +394,7 @@ impl<I: LogIo> LogStore<I> {
         }
         if taken > 0 {
             self.write(&mut buffer, chain)?;
-            // Only now can a reader see them: what it reads is durable.
+            // Expose the entries to readers only now that they are durable.
             let mut index = self.shared.index_mut();
             for record in &records {
                 index.append(record).expect("checked before it was written");
@@ -402,10 +405,10 @@ impl<I: LogIo> LogStore<I> {
         Ok(taken)
     }
 
-    /// The one write and the one sync of a batch. The mark that goes with it names what was synced before.
+    /// Writes and syncs a batch, along with the watermark for the previous one.
     ///
-    /// A page that is begun is filled up with zeros. To change a part of one that is not in its cache the kernel would read it
-    /// first, while clients wait, and a file that is used again has often left the cache.
+    /// A newly started page is padded with zeros. A partial write to an uncached page would make the kernel read it
+    /// first while clients wait, and recycled files are often uncached.
     fn write(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
         if self.wants_mark() {
             self.send_mark()?;
@@ -428,7 +431,7 @@ impl<I: LogIo> LogStore<I> {
         Ok(())
     }
 
-    /// Must be called before the records of the next batch are indexed: `last` is the last index in front of `end`.
+    /// Writes the watermark without syncing. Call before indexing the next batch, so that `last` matches `end`.
     fn send_mark(&mut self) -> Result<(), LogFailed> {
         let last = self.last();
         let active = &mut self.active;
@@ -446,16 +449,16 @@ impl<I: LogIo> LogStore<I> {
         Ok(())
     }
 
-    /// Goes on in a new segment. What is in the present one is synced; the new head says so.
+    /// Starts a new segment, whose header records the synced end of the current one.
     ///
-    /// The segment is made larger than usual if its first record, of `record_bytes`, needs that.
+    /// The segment is enlarged if its first record, of `record_bytes`, needs that.
     fn roll(&mut self, record_bytes: usize) -> Result<(), LogFailed> {
         let mut header = self.next_header();
         if !mutants::is(Mutant::EntryExceedsSegment) {
             header.size = header.size.max(RECORDS + record_bytes.next_multiple_of(PAGE) as u64);
         }
         let active = self.begin(header)?;
-        // From here on the log has one segment more. Before, the new file meant nothing; no record is in it yet.
+        // This adds the new, still empty segment to the log.
         let commit = self.commit;
         self.hard.save(|slot| {
             slot.active_generation = header.generation;
@@ -491,7 +494,7 @@ impl<I: LogIo> LogStore<I> {
     }
 
     fn drop_before(&mut self, generation: u64) -> Result<(), LogFailed> {
-        // Durable before any file is used again, or the log would seem to have lost its beginning.
+        // Must be durable before a file is reused, or the log would appear to have lost its start.
         let commit = self.commit;
         self.hard.save(|slot| {
             slot.first_generation = generation;
@@ -518,7 +521,7 @@ impl<I: LogIo> LogStore<I> {
     }
 }
 
-/// A batch of raft's is seldom larger; a larger buffer is given back after use.
+/// Write buffer capacity kept between batches, which are rarely larger.
 const BUFFER_KEPT: usize = 1024 * 1024;
 
 impl<I: LogIo> Active<I> {

@@ -1,4 +1,4 @@
-//! Unit tests of the log room on real files. What crashes do to it stands in the test crate (`log_torture`).
+//! Unit tests of the log on real files. Crash tests are in the test crate (`log_torture`).
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -129,7 +129,7 @@ fn merged_batches_keep_what_counts() {
     assert_eq!((first.reset, first.entries), (reset, vec![entry(51, 3, 1)]));
 }
 
-/// What version 0.1 wrote must stay readable for ever: a log with each kind of record and both places of each slot.
+/// Files written by version 0.1 must always stay readable. Covers each record type and both positions of each slot.
 #[test]
 fn golden_files() {
     let dir = tempfile::tempdir().unwrap();
@@ -182,7 +182,7 @@ fn golden_files_are_read() {
     assert_eq!(read[2], entry(3, 2, 0));
 }
 
-/// The two marks take turns, so that the newest but one is never the one that is being overwritten.
+/// The two watermark slots alternate, so the previous watermark survives while the next is written.
 #[test]
 fn marks_take_turns() {
     let dir = tempfile::tempdir().unwrap();
@@ -201,7 +201,7 @@ fn marks_take_turns() {
     }
 }
 
-/// A log of three entries below its mark, of which the second has rotted since.
+/// Creates a log with three entries below the sync watermark, then corrupts the second.
 fn rotten(dir: &std::path::Path) -> LogStore<RealIo> {
     let (mut store, _) = open(dir);
     let _ = store.persist(&batch(1, state(1, 3, 0), (1..=3).map(|n| entry(n, 1, 100)).collect())).unwrap();

@@ -1,4 +1,4 @@
-//! A file that holds room on the disk, and means nothing.
+//! The ballast file, which reserves disk space and holds no data.
 
 use std::{
     fs::{File, OpenOptions},
@@ -8,12 +8,12 @@ use std::{
 
 use rustix::fs::FallocateFlags;
 
-/// In the data folder.
+/// The file's name in the data directory.
 pub(super) const FILE: &str = "ballast";
-/// Of tmpfs (`linux/magic.h`): there a ballast would hold memory.
+/// The magic number of tmpfs (`linux/magic.h`), where a ballast would consume memory.
 const TMPFS: i64 = 0x0102_1994;
 
-/// The ballast of one data folder, held or not.
+/// A data directory's ballast, which may not currently exist.
 #[derive(Clone, Debug)]
 pub(in crate::node) struct Ballast(PathBuf);
 
@@ -22,17 +22,18 @@ impl Ballast {
         Self(folder.join(FILE))
     }
 
-    /// Lets it go. Whether there was one.
+    /// Deletes the file. Returns whether it existed.
     pub(in crate::node) fn let_go(&self) -> bool {
         std::fs::remove_file(&self.0).is_ok()
     }
 
-    /// Takes `bytes`, if they are not held. Whether they were taken now. Where a file system cannot reserve there is none.
+    /// Reserves `bytes` unless already reserved, and returns whether it created the file. Does nothing if the file
+    /// system cannot preallocate.
     pub(super) fn make(&self, bytes: u64) -> bool {
         if bytes == 0 || std::fs::metadata(&self.0).is_ok_and(|meta| meta.len() == bytes) || self.lies_in_memory() {
             return false;
         }
-        // Of another size, or cut short by a crash.
+        // Remove a file of another size, or one left incomplete by a crash.
         self.let_go();
         let made = self.reserve(bytes);
         if made.is_err() {

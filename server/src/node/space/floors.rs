@@ -1,30 +1,30 @@
-//! How little is too little, by the size of the file system.
+//! Free-space thresholds, scaled to the size of the file system.
 
-/// Bytes.
+/// Thresholds in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Floors {
-    /// Below this, growth is refused.
+    /// Below this much free space, writes that add data are rejected.
     pub(super) scarce: u64,
-    /// From this on it is allowed again.
+    /// With this much free space they are accepted again.
     pub(super) ample: u64,
-    /// What the ballast holds back.
+    /// The size of the ballast.
     pub(super) ballast: u64,
-    /// Below this the ballast is let go.
+    /// Below this much free space, the ballast is deleted.
     pub(super) last: u64,
 }
 
-/// What is written at most after growth was refused: proposals in flight, a segment of the raft log (64 MiB), a flush
-/// of all memtables (56 MiB), and beside that what a compaction rewrites at a time (files of 64 MiB). A start needs as much.
+/// Maximum bytes written after writes start being rejected: in-flight proposals, a log segment (64 MiB), a flush of all
+/// memtables (56 MiB) and a compaction's output (64 MiB files). Start-up needs as much.
 const MOST: u64 = 256 << 20;
 
 impl Floors {
-    /// On a small file system parts of it, so that there is room for data at all.
+    /// Scales the thresholds down on a small file system, to leave space for data.
     pub(super) fn of(total: u64) -> Self {
         let scarce = (total / 8).min(MOST);
         Self { scarce, ample: scarce + scarce / 4, ballast: (total / 10).min(MOST), last: scarce / 8 }
     }
 
-    /// Between the two bounds it stays what it was, or every compaction would turn it on and off.
+    /// Returns whether space is low. Uses hysteresis, or every compaction would toggle the result.
     pub(super) fn is_scarce(self, free: u64, was: bool) -> bool {
         free < if was { self.ample } else { self.scarce }
     }

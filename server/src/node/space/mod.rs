@@ -1,25 +1,27 @@
-//! Room on the disk: noticed before it runs out, and a part of it held back.
+//! Monitors free disk space and keeps a reserve.
 //!
-//! A full disk must not take the cluster down, and the way out of it (deletes, a compaction, the alarm that is taken off)
-//! needs disk itself: for the raft log's next segment, a flush of the engine, a compaction that rewrites files. So growth
-//! is refused while there is still room ([`Space::scarce`]), and a ballast file holds room that no other program on the
-//! same volume can take ([`ballast`]), which is let go when the rest is used up.
+//! A full disk must not take the cluster down, but recovering from one (deleting, compacting, disarming the alarm)
+//! needs space for log segments, flushes and rewritten files. So writes that add data are rejected early
+//! ([`Space::scarce`]), and a [`ballast`] file reserves space that other programs on the volume cannot take.
 //!
-//! *Invariants*
-//! - *Scarce is told before full*: below [`Floors::scarce`] free bytes, and until a quarter more is free again
-//!   (`floors`, process test `disk_full`). Who asks reads a number; nobody waits for the disk.
-//! - *The ballast is no data*: it may be gone at any time, and whoever deletes it by hand has harmed nothing.
-//! - *Letting go comes before giving up*: the watch lets go when little is left, a start before it opens anything, and the
-//!   raft log when it needs a file and has none (`log::LogIo::make_room`).
-//! - *Nothing durable depends on this*: the log and the engine stop the process when a call fails, whatever the watch says.
+//! # When the disk fills
 //!
-//! *Life of a full disk*: the watch sees less than the floor → the leader raises NOSPACE if no quorum has space
-//! (`auto_alarms`), the engine flushes once and the raft log
-//! is cut closely, which gives back what was kept for followers → if others fill the rest, the ballast goes → somebody
-//! frees space → the ballast is made again, growth is allowed.
+//! 1. The monitor sees free space below the threshold.
+//! 2. The leader raises NOSPACE if no quorum has space (`auto_alarms`). The engine flushes once, and the log kept for
+//!    followers is truncated.
+//! 3. If other programs fill the rest, the ballast is deleted.
+//! 4. Once space is freed, the ballast is recreated and writes are accepted again.
 //!
-//! *Not here*: the alarm that tells the other members (`alarm`), how large the key space may be (the quota), what is
-//! written when there is no room all the same (`docs/operations/disk-full.md` has the table).
+//! See also `alarm`, the quota, and `docs/operations/disk-full.md`, which lists the writes still made on a full disk.
+//!
+//! # Invariants
+//!
+//! - Low space is reported before the disk is full: below [`Floors::scarce`], until 25% more is free (`floors`, process
+//!   test `disk_full`). Callers read a cached value and never wait for the disk.
+//! - The ballast holds no data and may be deleted at any time, even by hand.
+//! - The ballast is released before failing: by the monitor when almost nothing is free, by start-up before opening
+//!   anything, and by the log when it needs a file (`log::LogIo::make_room`).
+//! - Durability does not depend on this module. The log and the engine stop the process on any failed call.
 
 mod ballast;
 mod floors;
@@ -39,22 +41,22 @@ use super::thread::lock;
 
 pub(super) use ballast::Ballast;
 
-/// How often it is looked: four times within the second in which an alarm is to be raised. At 500 MB/s a disk loses 125 MB
-/// between two looks, less than is held back.
+/// Poll interval: four polls within the second allowed for raising an alarm. At 500 MB/s a disk loses 125 MB between
+/// polls, less than the reserve.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// What the watch saw last.
+/// The latest disk space measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes that this member may still take, without its ballast.
+    /// Bytes available to this member, excluding its ballast.
     pub free: u64,
-    /// Bytes of the file system.
+    /// Size of the file system in bytes.
     pub total: u64,
     /// Free space is below the threshold.
     pub scarce: bool,
 }
 
-/// The facts, for anybody; and the end of the thread.
+/// The shared measurement, and the monitor's stop signal.
 #[derive(Debug, Default)]
 pub(super) struct SpaceFacts {
     free: AtomicU64,
@@ -78,7 +80,7 @@ impl SpaceFacts {
         self.stopped.notify_all();
     }
 
-    /// Whether to stop, after a while.
+    /// Waits for one poll interval and returns whether to stop.
     fn wait(&self) -> bool {
         let stop = lock(&self.stop);
         let waited = self.stopped.wait_timeout_while(stop, LOOK, |stop| !*stop);
@@ -92,25 +94,25 @@ impl SpaceFacts {
     }
 }
 
-/// Looks now and then.
+/// Polls free disk space and manages the ballast.
 pub(super) struct SpaceWatch {
     folder: PathBuf,
     ballast: Option<Ballast>,
     facts: Arc<SpaceFacts>,
-    /// A file system that cannot be asked is told of once.
+    /// Whether a measurement error has been logged. Only the first one is.
     told: bool,
 }
 
 impl SpaceWatch {
-    /// Looks for the first time, so that nobody is told that there is room before somebody looked. No ballast is made: a
-    /// start is not the time for it. `ballast`: none is held if there is none.
+    /// Creates the monitor and measures once, so that callers never see unmeasured values. Does not create the ballast,
+    /// to keep that out of start-up. `None` disables the ballast.
     pub(super) fn begun(folder: PathBuf, ballast: Option<Ballast>, facts: Arc<SpaceFacts>) -> Self {
         let mut watch = Self { folder, ballast, facts, told: false };
         watch.look(false);
         watch
     }
 
-    /// Runs until it is told to stop.
+    /// Runs until stopped.
     pub(super) fn run(mut self) {
         while !self.facts.wait() {
             self.look(true);
@@ -127,7 +129,7 @@ impl SpaceWatch {
                 tracing::info!(target: "conclave", bytes = floors.ballast, "created the ballast file");
             }
         }
-        // After what was just done; a call that fails now leaves the numbers of a moment ago.
+        // Measure again after any ballast change, keeping the earlier values on failure.
         let (free, total) = self.measure().unwrap_or((free, total));
         let scarce = floors.is_scarce(free, was.scarce);
         self.facts.publish(Space { free, total, scarce });
@@ -151,13 +153,13 @@ impl SpaceWatch {
     }
 }
 
-/// Free bytes for who is not root, and all bytes.
+/// Returns the bytes available to non-root users, and the total.
 fn measure(folder: &Path) -> std::io::Result<(u64, u64)> {
     let found = rustix::fs::statvfs(folder)?;
     Ok((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
 }
 
-/// Before a start opens anything: where next to nothing is left, the ballast goes, for a start writes.
+/// Deletes the ballast if the disk is nearly full. Call before start-up opens anything, since it writes.
 pub(super) fn make_room_for_start(folder: &Path) {
     if let Ok((free, total)) = measure(folder)
         && free < Floors::of(total).last

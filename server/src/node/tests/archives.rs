@@ -1,5 +1,5 @@
-//! What staging and the driver make of archives that come late, twice, from two leaders, or wrong. Deaths on the way are
-//! enumerated in `archive_torture` of the test crate.
+//! Tests staging and the driver with late, duplicate, competing and invalid snapshots. `archive_torture` in the test
+//! crate covers crashes.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{MemberAdd, MemberRemove, command::Kind};
@@ -22,7 +22,7 @@ use crate::{
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 
-/// A state that has applied so many entries, as an archive of a few chunks.
+/// Builds a snapshot of a few chunks at applied index `entries`.
 fn archive(entries: u64) -> Archive {
     let engine = Engine::memory();
     let mut state = State::open(engine.clone());
@@ -64,12 +64,12 @@ fn chunks_become_a_staged_archive_that_stays_until_it_is_let_go() {
         assert_eq!(staging.staged().is_some(), chunk.last);
     }
     assert_eq!(names(&io), ["staged"]);
-    // Raft has it: nothing may take its place.
+    // Raft has claimed it, so it cannot be replaced.
     let (_, busy) = staging.begin(self::archive(11).meta(), Term(9), LogIndex(4)).unwrap();
     assert_eq!(busy, ToSender::Refused(Refusal::Busy));
     staging.discard(self::archive(11).meta()).unwrap();
     assert_eq!(staging.staged(), Some(&meta), "another archive's end is none of its business");
-    // A process that starts again finds it, and may be sent it again, or another one.
+    // After a restart it is still staged, and may be offered again or replaced.
     let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
     again.discard_applied(LogIndex(9)).unwrap();
     assert_eq!(again.staged(), Some(&meta));
@@ -105,7 +105,7 @@ fn of_two_senders_the_newer_leader_counts() {
     assert_eq!(answer, ToSender::Have(0));
     assert_eq!(staging.chunk(older, &first.chunk(1).unwrap()).unwrap(), ToSender::Refused(Refusal::Busy));
     assert_eq!(staging.chunk(newer, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
-    // The same leader on another connection goes on.
+    // The same leader resumes on a new connection.
     let (third, answer) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
     assert_eq!(answer, ToSender::Have(1));
     assert_eq!(staging.chunk(third, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1), "what it has already");
@@ -124,13 +124,13 @@ fn what_is_of_no_use_or_wrong_is_refused() {
     let other = ArchiveMeta { cluster: ClusterId(1), ..meta.clone() };
     assert_eq!(refusal(&mut staging, &other, 4), ToSender::Refused(Refusal::Unwanted));
     assert!(names(&io).is_empty());
-    // Its head says more than what is in it.
+    // The header does not match the contents.
     let lies = ArchiveMeta { revision: Revision(77), ..meta.clone() };
     let mut lying = Archive::new(Engine::memory().view(), lies.clone(), Revision::NEVER);
     let (session, _) = staging.begin(&lies, Term(3), LogIndex(4)).unwrap();
     assert_eq!(staging.chunk(session, &lying.chunk(0).unwrap()).unwrap(), ToSender::Refused(Refusal::Broken));
     assert!(names(&io).is_empty(), "nothing of it is kept");
-    // A bit flipped on the way, and everything is sent again.
+    // A bit flipped in transit restarts the transfer.
     let (session, _) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
     let mut chunk = sound.chunk(0).unwrap();
     let mut bytes = chunk.bytes.to_vec();
@@ -144,7 +144,7 @@ fn what_is_of_no_use_or_wrong_is_refused() {
     assert_eq!(staging.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));
 }
 
-/// Three members with some entries, of which the third follows.
+/// Starts three members with some entries. The first is the leader.
 fn group() -> Group {
     let mut group = Group::new(3, 5);
     (1..=3).for_each(|id| drop(group.start(id)));
@@ -183,7 +183,7 @@ fn an_archive_is_taken_once_and_put_in_only_behind_a_log_that_begins_anew() {
     assert_eq!(persist.batch.reset, Some((LogIndex(50), term)));
     assert!(!persist.held.is_empty(), "the acknowledgement waits for it");
 
-    // In between raft is asleep: nothing makes it look for entries that are gone.
+    // Raft is paused meanwhile, so it cannot read discarded entries.
     let mut inputs: Vec<Input> = (0..400).map(|_| Input::Tick).collect();
     inputs.push(staged(60));
     let effects = group.running(3).driver.drive(now_ms, inputs);
@@ -201,7 +201,7 @@ fn an_archive_is_taken_once_and_put_in_only_behind_a_log_that_begins_anew() {
     assert!(acknowledged.iter().any(|message| message.kind == MessageKind::AppendResponse && message.index.0 == 50));
     let effects = running.driver.drive(now_ms, [Input::Persisted(persisted)]);
     assert_eq!(effects.install, Some(meta(50, term)));
-    // It may stand for election while it is put in, and what apply still had to say of the time before is no news.
+    // The member may campaign during the install, and an older applied index is ignored.
     let mut inputs = vec![Input::Applied(commit)];
     inputs.extend((0..400).map(|_| Input::Tick));
     let effects = group.running(3).driver.drive(now_ms + 4_000, inputs);
@@ -217,7 +217,8 @@ fn a_membership_that_raft_would_not_bear_is_ignored() {
     let mut group = group();
     let now_ms = group.now_ms;
     let term = group.running(3).driver.standing().term;
-    // Garbage; no voters; a voter twice; a learner that is a voter too; a member of number 0; one that leaves by itself.
+    // Garbage, no voters, a duplicate voter, a learner that also votes, member ID 0, and `auto_leave` outside a joint
+    // configuration.
     let bad: [&[u8]; 6] =
         [b"\xff\xff", b"", b"\x08\x03\x08\x01\x08\x03", b"\x08\x03\x10\x03", b"\x08\x03\x08\x00", b"\x08\x03\x28\x01"];
     for conf_state in bad {
@@ -286,7 +287,7 @@ fn a_change_that_is_applied_behind_a_later_archive_is_no_news_for_raft() {
     group.apply(3, 1);
 }
 
-/// n4 is a learner that has heard nothing yet.
+/// Returns a group whose learner n4 has received nothing yet.
 fn with_learner() -> Group {
     let mut group = Group::led();
     group.newcomer();
@@ -296,7 +297,7 @@ fn with_learner() -> Group {
     group
 }
 
-/// n4 takes an archive of all that n1 has, and acknowledges it. Its index.
+/// Makes n4 accept and acknowledge a snapshot of n1's state. Returns its index.
 fn learner_takes_an_archive(group: &mut Group) -> LogIndex {
     let Standing { term, commit, .. } = group.running(1).driver.standing();
     let conf_state = [&core::first_conf_state(&[1, 2, 3].map(MemberId))[..], b"\x10\x04"].concat().into();

@@ -1,5 +1,4 @@
-//! Messages that no correct member sends. Whatever they hold, the member goes on: a panic of raft or of the log fails
-//! the test.
+//! Tests that invalid peer messages never make Raft or the log panic.
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
@@ -44,13 +43,13 @@ fn message(kind: MessageKind, from: u64, to: u64, term: u64) -> Message {
     Message::new(kind, MemberId(from), MemberId(to), Term(term))
 }
 
-/// Whether the member looked at the message.
+/// Delivers the message to its addressee and returns whether it was accepted.
 fn listens(group: &mut Group, message: Message) -> bool {
     let to = message.to.0;
     listens_at(group, to, message)
 }
 
-/// The same where it arrives, whomever it is for.
+/// Like `listens`, but delivers to `to` regardless of the addressee.
 fn listens_at(group: &mut Group, to: u64, message: Message) -> bool {
     let out = group.drive(to, vec![Input::Message(message)]);
     group.persist(to, usize::MAX);
@@ -58,7 +57,7 @@ fn listens_at(group: &mut Group, to: u64, message: Message) -> bool {
     !out.contains("does not listen")
 }
 
-/// Each of them would have ended the process inside raft-rs or in the log.
+/// Without validation, each of these would panic in raft-rs or the log.
 #[test]
 fn what_would_break_an_assertion_is_refused() {
     let append = |index, log_term, entries| Message {

@@ -2,7 +2,7 @@
 
 use super::group::Group;
 
-/// Of the first timeout all but two heartbeats is left out, and what is drawn stays.
+/// The first timeout shrinks to two heartbeats plus its random part.
 #[test]
 fn the_first_election_comes_early() {
     let ticks = |early_election| {
@@ -18,7 +18,7 @@ fn the_first_election_comes_early() {
     assert_eq!(late.zip(early).map(|(late, early)| late - early), Some(80), "{late:?} {early:?}");
 }
 
-/// Who was cut off and did not ask first has a later term when it is back, and the leader loses its own.
+/// Without PreVote, a member returns from a partition with a higher term and deposes the leader.
 #[test]
 fn without_pre_vote_who_comes_back_disturbs_the_leader() {
     let term_after = |pre_vote| {

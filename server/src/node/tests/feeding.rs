@@ -1,4 +1,4 @@
-//! Followers that are far behind: what they are sent, and how much of it at a time.
+//! Tests which entries lagging followers are sent, and how many at a time.
 
 use super::group::Group;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     types::{LogIndex, Term},
 };
 
-/// Three members, of which the third missed so many entries; the first leads and has them on disk only.
+/// Returns three members. The third has missed `entries` entries, which the first, the leader, has only on disk.
 fn third_is_behind(entries: usize) -> Group {
     let mut group = Group::new(3, 1);
     (1..=3).for_each(|id| drop(group.start(id)));
@@ -36,7 +36,7 @@ fn leads(group: &mut Group, id: u64) {
         if group.running(id).driver.standing().leading && group.running(id).driver.standing().term_committed {
             return;
         }
-        // Only this one's time passes.
+        // Tick only this member.
         group.tick(id, 10);
         group.settle();
     }
@@ -54,7 +54,7 @@ fn old_entries_come_in_pieces_and_two_at_a_time() {
     group.start(3);
     let (mut pieces, mut largest, mut most) = (0, 0, 0);
     for _ in 0..1_000 {
-        // A heartbeat now and then, and all that follows from it, one thing at a time.
+        // Send occasional heartbeats, and process the results one step at a time.
         group.now_ms += 10;
         group.tick(1, 1);
         for id in [1, 3] {
@@ -65,7 +65,7 @@ fn old_entries_come_in_pieces_and_two_at_a_time() {
             group.feed(1);
             pieces += 1;
         }
-        // The newest entries, which are in memory, go behind the last pieces.
+        // The newest entries come from memory and follow the last batches.
         most = most.max(appends(&group, 3).iter().filter(|message| message.entries.len() > 1).count());
         largest = largest.max(appends(&group, 3).iter().map(|message| message.entries.len()).max().unwrap_or(0));
         if !group.network.is_empty() {
@@ -102,7 +102,7 @@ fn pieces_that_were_lost_are_sent_again() {
         }
     }
     assert_eq!(under_way(&group), 2, "the third is sent one piece behind the other");
-    // Nobody says so: a lane that was closed when they were put in, or a raft thread that had no room for them.
+    // Lose them silently, as with a closed connection or a full Raft queue.
     group.network.clear();
     group.wait(5_000);
     assert_eq!(group.member(3).applied.len(), group.member(1).applied.len());
@@ -130,11 +130,11 @@ fn what_was_read_for_an_earlier_term_is_not_used() {
     let older = Fetch { term: Term(fetch.term.0 - 1), ..fetch };
     group.drive(1, vec![Input::Fetched { fetch: older, entries: entries.clone() }]);
     assert!(appends(&group, 3).is_empty());
-    // It is asked for again, since it was not sent.
+    // The batch is requested again, since it was not sent.
     group.wait(1_000);
     group.settle();
     assert_eq!(group.member(3).applied.len(), group.member(1).applied.len());
-    // Nobody waits for it any more.
+    // No follower is waiting for this batch any more.
     let late = Fetch { from: LogIndex(2), ..fetch };
     group.network.clear();
     group.drive(1, vec![Input::Fetched { fetch: late, entries }]);

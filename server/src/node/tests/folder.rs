@@ -1,7 +1,7 @@
-//! Data folders of earlier versions open, and hold what they held; those of later ones are refused.
+//! Tests that data directories of earlier versions open intact, and those of later versions are rejected.
 //!
-//! `golden/data-folder-1.tar.gz` is the folder of a member of format 1, and is never made anew: what it means is fixed by
-//! every disk that holds one. A new format has a new file beside it, made by [`make`].
+//! `golden/data-folder-1.tar.gz` holds a directory of format 1. Never regenerate it, since existing disks fix its
+//! meaning. For a new format, add a new file with [`make`].
 
 use std::{path::Path, process::Command};
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/golden/data-folder-1.tar.gz");
-/// As it was when the folder was made.
+/// The HashKV value when the directory was created.
 const HASH: u32 = 1_790_079_051;
 
 fn config(folder: &Path) -> NodeConfig {
@@ -67,7 +67,7 @@ fn make() {
         let delete = DeleteRangeRequest { key: "key1".into(), range_end: "key2".into(), prev_kv: false };
         ask(Kind::DeleteRange(delete), "").await;
         ask(Kind::Compact(Compact { revision: 150, automatic: false }), "").await;
-        // What is behind the flush comes back from the log.
+        // Writes after this flush are replayed from the log.
         handle.defragment().await.unwrap();
         ask(put("last", "from the log".to_owned(), 0), "").await;
         ask(Kind::Downgrade(Downgrade { enabled: true, major: 3, minor: 6 }), "").await;
@@ -75,7 +75,7 @@ fn make() {
         let view = handle.read_view();
         println!("HASH {}", mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash);
     });
-    // As after a crash: a clean stop would leave nothing to the log.
+    // Simulate a crash, since a clean stop would leave nothing to replay.
     tar(&["-cz"], temp.path());
     std::process::exit(0);
 }
@@ -109,7 +109,7 @@ fn it_opens_and_holds_what_it_held() {
         let alarm = alarm::Alarm { kind: alarm::Kind::NO_SPACE, member: MemberId(5) };
         assert_eq!(alarm::all(&view.view), [alarm]);
         assert_eq!(version::member(&view.view, member.id).map(|able| able.serves), Some(ETCD));
-        // It goes on, and what was remembered for a retry is remembered.
+        // The member accepts writes, and idempotency records have survived.
         let off = Kind::Alarm(Alarm { r#type: 1, member: 5, raised: false });
         handle.propose(off, Bytes::new()).await.unwrap();
         let again = put("leased", "with a lease".to_owned(), 77);

@@ -1,4 +1,4 @@
-//! Messages that no correct member sends, as `crafted` makes them by chance; here they come over the wire.
+//! Fuzzes a member with invalid peer messages, like `crafted` but decoded from wire bytes.
 
 use conclave_proto::conclave::peer::v1 as pb;
 use prost::Message as _;
@@ -6,7 +6,7 @@ use prost::Message as _;
 use super::group::Group;
 use crate::{node::Input, peer::message_in};
 
-/// The first byte says who listens, a leader or a follower. Messages follow, each behind its length in two bytes.
+/// The first byte selects the receiving member. Messages follow, each with a two-byte length prefix.
 pub(crate) fn messages(input: &[u8]) {
     let Some((&who, mut rest)) = input.split_first() else { return };
     let (mut group, me) = (Group::led(), 1 + u64::from(who % 3));

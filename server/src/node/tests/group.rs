@@ -1,5 +1,4 @@
-//! Members driven by hand, in one thread, over a disk in memory: every step of raft, disk, network and apply happens when
-//! a test says so.
+//! A single-threaded test cluster with in-memory disks. Tests trigger each step of Raft, disk, network and apply.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -84,14 +83,14 @@ impl LogIo for MemoryIo {
     }
 }
 
-/// One member's disk, and what runs on it.
+/// One member's persistent and running state.
 pub(super) struct Member {
     pub(super) id: MemberId,
     io: MemoryIo,
     seed: u64,
     boots: u64,
     pub(super) running: Option<Running>,
-    /// What the state machine applied, and how much of it a crash leaves.
+    /// The applied entries. The first `flushed` of them survive a crash.
     pub(super) applied: Vec<LogEntry>,
     pub(super) flushed: usize,
     /// Raft's membership after each entry that changed it.
@@ -108,9 +107,9 @@ pub(super) struct Running {
     committed: LogIndex,
     pub(super) keeper: Keeper,
     desk: LeaseDesk,
-    /// For the apply thread: this member leads, in this term, or does not lead any more.
+    /// A pending promotion (with its term) or demotion, for the next apply.
     promotion: Option<Option<Term>>,
-    /// Rounds of the lease desk whose index is not applied yet.
+    /// Rounds of lease queries whose index is not yet applied.
     rounds: Vec<(LogIndex, Vec<Ticket>)>,
 }
 
@@ -118,16 +117,16 @@ pub(super) struct Group {
     pub(super) members: Vec<Member>,
     voters: Vec<MemberId>,
     pub(super) network: Vec<Message>,
-    /// Under way for longer than anything else.
+    /// Messages with a long delay.
     pub(super) kept: Vec<Message>,
     /// Links that lose everything: (from, to).
     pub(super) cut: BTreeSet<(u64, u64)>,
     pub(super) now_ms: u64,
     pub(super) confirmed: Vec<(MemberId, LogIndex, Vec<Ticket>)>,
     pub(super) rejected: Vec<(Ticket, crate::error::Error)>,
-    /// Who was told what of a lease.
+    /// The lease responses that each member's handlers received.
     pub(super) told: Vec<(MemberId, Ticket, Option<LeaseTime>)>,
-    /// States that leaders were to send to members without raft.
+    /// Snapshots that leaders were asked to send to recovering members.
     pub(super) rescues: Vec<Rescue>,
     /// The table of leases that a new leader reads.
     pub(super) leases: Engine,
@@ -188,7 +187,7 @@ impl Group {
         self.member(id).running.as_mut().expect("the member runs")
     }
 
-    /// Starts a member from its disk, as the composition root does.
+    /// Starts a member from its disk, as the server does.
     pub(super) fn start(&mut self, id: u64) -> String {
         let first = Configuration::of_voters(&self.voters);
         let elections = self.elections;
@@ -233,7 +232,7 @@ impl Group {
             + &self.drive(id, vec![])
     }
 
-    /// What was not persisted is lost, and so is what was applied after the last flush.
+    /// Crashes a member, losing unpersisted entries and unflushed state.
     pub(super) fn stop(&mut self, id: u64) {
         self.member(id).running = None;
     }
@@ -248,7 +247,7 @@ impl Group {
         self.drive(id, vec![Input::Propose(proposals)])
     }
 
-    /// A member that joins with an empty disk, and knows with whom the cluster began.
+    /// Adds a new member that has an empty disk and knows the initial members.
     pub(super) fn newcomer(&mut self) {
         let id = MemberId(self.members.len() as u64 + 1);
         let member = Member {
@@ -280,7 +279,7 @@ impl Group {
         )
     }
 
-    /// A change of the membership, as a client's request to a member.
+    /// Proposes a membership change on a member, as a client would.
     pub(super) fn change(&mut self, id: u64, kind: entry::command::Kind) -> String {
         self.next_ticket += 1;
         let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_ticket };
@@ -290,7 +289,7 @@ impl Group {
         self.drive(id, vec![Input::Propose(vec![proposal])])
     }
 
-    /// Drives until raft has nothing more to say, and tells what it said.
+    /// Drives Raft until it has no more work, and returns a trace of the effects.
     pub(super) fn drive(&mut self, id: u64, inputs: Vec<Input>) -> String {
         let mut out = String::new();
         let mut inputs = Some(inputs);
@@ -393,7 +392,7 @@ impl Group {
         out + &self.drive(id, vec![Input::Persisted(persisted)])
     }
 
-    /// The feeder thread: reads what is asked for first.
+    /// Acts as the feeder thread: serves the oldest fetch.
     pub(super) fn feed(&mut self, id: u64) -> String {
         let running = self.running(id);
         let Some(fetch) = running.to_fetch.pop_front() else { return String::new() };
@@ -401,7 +400,7 @@ impl Group {
         self.drive(id, vec![Input::Fetched { fetch, entries }])
     }
 
-    /// The apply thread: applies what waits, then lets the rounds of the lease desk go that waited for it.
+    /// Acts as the apply thread: applies up to `count` entries, then completes the lease queries that waited for them.
     pub(super) fn apply(&mut self, id: u64, count: usize) -> String {
         let (now_ms, leases) = (self.now_ms, self.leases.view());
         let member = &mut self.members[usize::try_from(id - 1).unwrap()];
@@ -431,7 +430,7 @@ impl Group {
         if count > 0 {
             inputs.push(Input::Applied(index));
         }
-        // The state's answer comes behind the applied index, as it may from the apply thread.
+        // Report membership results after the applied index, as the apply thread may.
         inputs.extend(answers);
         if !told.is_empty() {
             inputs.push(Input::Told(told));
@@ -439,7 +438,8 @@ impl Group {
         if inputs.is_empty() { String::new() } else { self.drive(id, inputs) }
     }
 
-    /// A member comes back without the end of its log, which it had acknowledged: no mark named it.
+    /// Restarts a member without its acknowledged entries after `last`, as if they were above the sync watermark and
+    /// lost.
     pub(super) fn forget(&mut self, id: u64, last: u64) -> String {
         self.stop(id);
         let member = self.member(id);
@@ -455,7 +455,7 @@ impl Group {
         self.start(id)
     }
 
-    /// Delivers the message at this place of the network.
+    /// Delivers the queued message at position `place`.
     pub(super) fn deliver(&mut self, place: usize) -> String {
         let message = self.network.remove(place);
         let to = message.to.0;
@@ -469,7 +469,7 @@ impl Group {
         (0..count).map(|_| self.drive(id, vec![Input::Tick])).collect()
     }
 
-    /// Time goes by for everybody who runs. Where they stand then.
+    /// Advances time on all running members and returns their status.
     pub(super) fn wait(&mut self, ms: u64) -> String {
         for _ in 0..ms / TICK_MS {
             self.now_ms += TICK_MS;
@@ -483,7 +483,7 @@ impl Group {
         self.standings()
     }
 
-    /// Where everybody stands.
+    /// Returns the Raft status of each running member.
     pub(super) fn standings(&mut self) -> String {
         let mut out = String::new();
         for member in &self.members {
@@ -514,7 +514,7 @@ impl Group {
         out
     }
 
-    /// Lets everything happen that can happen without time going by.
+    /// Runs all pending work without advancing time.
     pub(super) fn settle(&mut self) -> String {
         let mut out = String::new();
         loop {
@@ -546,7 +546,7 @@ fn command(data: &Bytes) -> Option<entry::command::Kind> {
     entry::Entry::decode(data.clone()).ok()?.command?.kind
 }
 
-/// What the state would answer to an entry of raft's kind for changes: this group takes every change that leads somewhere.
+/// Models the state machine's result for a configuration change. Accepts every valid change.
 fn reconfigured(
     entry: &LogEntry,
     first: &Configuration,
@@ -556,7 +556,7 @@ fn reconfigured(
         return None;
     }
     let before = memberships.last().map_or(first, |(_, now)| now).clone();
-    // A crafted message may have brought anything: here, unlike in a process, that is a change that is refused.
+    // A crafted entry may be undecodable. Unlike a real member, treat that as a rejected change.
     let change = match core::unwrap_change(&entry.data) {
         Ok(None) => Some(Change::Leave),
         Ok(Some(data)) => command(&data).and_then(|command| {
@@ -594,7 +594,7 @@ pub(super) fn put(key: &str, request_id: entry::RequestId) -> Bytes {
     Bytes::from(entry::Entry { header: Some(header), command: Some(command) }.encode_to_vec())
 }
 
-/// The key of a put and who proposed it; other data as it is.
+/// Returns a put's key and request ID, or a text form of other data.
 pub(super) fn text(data: &Bytes) -> (String, Option<entry::RequestId>) {
     let inner = core::unwrap_change(data).ok().flatten();
     let change = inner.as_ref().or(Some(data)).and_then(command).as_ref().and_then(core::asked);

@@ -1,4 +1,4 @@
-//! What becomes of messages that a lane does not carry.
+//! Tests the handling of messages that a lane could not send.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn message(kind: MessageKind, number: u64) -> Message {
     Message { entries: vec![entry], ..message }.with(Aside::Forward(Forward { life: 1, number }))
 }
 
-/// Numbers of the proposals that came back.
+/// Returns the numbers of the proposals reported as unsent.
 fn came_back(transport: &Transport) -> Vec<u64> {
     let mut events = Vec::new();
     transport.events().take(&mut events, Some(Duration::ZERO));
@@ -53,6 +53,6 @@ fn proposals_that_were_not_sent_come_back() {
     assert_eq!(taken.len(), 1);
     transport.send(vec![message(MessageKind::Append, 0)]);
     transport.close(&outbox, Lane::Append);
-    // The first one may have reached the leader: nobody knows, so it must not be made again.
+    // The first may have reached the leader, so it must not be proposed again.
     assert_eq!(came_back(&transport), [3]);
 }

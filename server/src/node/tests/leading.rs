@@ -1,4 +1,4 @@
-//! What a leader knows of the others, and what it may do by that.
+//! Tests the leader's view of its peers and the decisions based on it.
 
 use conclave_proto::conclave::raft::v1::{AgreedLevel, Downgrade, command::Kind};
 

@@ -1,5 +1,5 @@
-//! Renewals while leaders come and go: no lease runs out earlier than the last client that renewed it was told, and none
-//! is renewed after it ran out (L1 and L4 of the invariants; L6 by the model).
+//! Tests renewals across leader changes. No lease expires before its last acknowledged TTL, and none is renewed after
+//! expiring (invariants L1 and L4; L6 by the model).
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::{
     types::{LeaseId, LogIndex, MemberId, Term},
 };
 
-/// Twice the least time after which what is left is noted.
+/// Twice the minimum checkpoint interval.
 const TTL_MS: i64 = 2_000;
 const LEASES: i64 = 4;
 
@@ -24,13 +24,13 @@ struct World {
     group: Group,
     rng: ChaCha8Rng,
     tickets: u64,
-    /// By ticket: which lease, and when its handler asked.
+    /// The lease and request time of each token.
     asked: BTreeMap<u64, (i64, u64)>,
-    /// When a client last was told that the lease lives.
+    /// When each lease's last renewal was acknowledged.
     renewed: BTreeMap<i64, u64>,
-    /// When its revocation was applied first.
+    /// When each lease's revocation was first applied.
     expired: BTreeMap<i64, u64>,
-    /// Entries that were looked at, of all members the longest log.
+    /// Number of entries checked so far in the longest applied log.
     looked: usize,
     answers: usize,
     forwarded: usize,
@@ -39,7 +39,7 @@ struct World {
     taken_back: usize,
 }
 
-/// What an entry does to a lease, if it counts in its term.
+/// An entry's effect on a lease, if it is valid in its term.
 enum What {
     Expired,
     Noted { left_ms: Option<i64>, number: u64 },
@@ -49,7 +49,7 @@ fn note(term: Term, left: &LeaseLeft) -> String {
     format!("note {} {term} {} {}", left.id, left.left_ms, left.number)
 }
 
-/// None within: it was proposed in another term.
+/// Parses a lease entry. The inner value is `None` if it was proposed in another term.
 fn parse(entry: &LogEntry) -> Option<(i64, Option<What>)> {
     let key = text(&entry.data).0;
     let words: Vec<_> = key.split(' ').collect();
@@ -62,7 +62,7 @@ fn parse(entry: &LogEntry) -> Option<(i64, Option<What>)> {
     Some((words[1].parse().unwrap(), (number(2) == entry.term.0).then_some(what)))
 }
 
-/// For the keeper of a member that applies the entry.
+/// Returns the entry's effect for the applying member's lessor.
 pub(super) fn effect(entry: &LogEntry) -> Option<LeaseEffect> {
     let (id, what) = parse(entry)?;
     let (id, term) = (LeaseId(id), entry.term);
@@ -102,10 +102,10 @@ impl World {
 
     fn ask(&mut self, id: u64) {
         self.tickets += 1;
-        // One after the other is renewed no more, so that it runs out.
+        // Stop renewing the leases one by one, so that they expire.
         let first = 1 + (self.group.now_ms / 6_000) as i64;
         let lease = if first <= LEASES { self.rng.random_range(first..=LEASES) } else { LEASES };
-        // Another one is renewed so seldom that what is left of it is noted in between.
+        // Renew one lease so rarely that it is checkpointed in between.
         if lease == LEASES && self.group.now_ms % 1_600 >= 100 {
             return;
         }
@@ -115,7 +115,7 @@ impl World {
         self.group.drive(id, vec![Input::AskLeases(vec![ask])]);
     }
 
-    /// The raft thread's look for leases that ran out.
+    /// Polls for expired leases, as the Raft thread does.
     fn expire(&mut self, id: u64) {
         let now_ms = self.group.now_ms;
         let running = self.group.running(id);
@@ -139,7 +139,7 @@ impl World {
         self.group.drive(id, vec![Input::ProposeAsLeader(commands)]);
     }
 
-    /// What was told, and what was applied.
+    /// Checks the new responses and applied entries.
     fn look(&mut self) {
         let now_ms = self.group.now_ms;
         for (member, ticket, lease) in std::mem::take(&mut self.group.told) {
@@ -161,7 +161,7 @@ impl World {
         let longest = self.group.members.iter().max_by_key(|member| member.applied.len()).expect("there are members");
         for entry in longest.applied.iter().skip(self.looked).cloned().collect::<Vec<_>>() {
             let Some((id, what)) = parse(&entry) else { continue };
-            // The fence of `state::command`.
+            // The term check of `state::command`.
             let Some(what) = what else {
                 self.stale_expiries += 1;
                 continue;
@@ -212,7 +212,7 @@ impl World {
                 self.group.apply(id, 3);
                 self.look();
             }
-            // Some answers take very long.
+            // Delay some responses for a long time.
             201..=204 => {
                 let late = |message: &mut Message| message.kind == MessageKind::LeaseAnswer;
                 let kept: Vec<_> = self.group.network.extract_if(.., late).collect();
@@ -220,7 +220,7 @@ impl World {
             }
             205 => self.group.network.append(&mut self.group.kept),
             206..=240 => {
-                // One of the clocks stands still now and then: a member that is paused.
+                // Occasionally skip one member's tick, to simulate a pause.
                 self.group.now_ms += 10;
                 let paused = self.rng.random_range(1..=12);
                 for id in (1..=3).filter(|id| *id != paused) {
@@ -272,7 +272,7 @@ fn no_lease_runs_out_early_whoever_leads() {
     assert!(noted > 100 && taken_back > 30, "{noted} noted, {taken_back} taken back");
 }
 
-/// A leader that hears of nobody answers no renewal, though it moved the deadline; the one that is elected meanwhile does.
+/// An isolated leader extends the deadline but does not acknowledge the renewal. The next leader does.
 #[test]
 fn a_leader_that_cannot_prove_itself_answers_nobody() {
     let mut world = World::new(1);
@@ -303,7 +303,7 @@ fn a_leader_that_cannot_prove_itself_answers_nobody() {
     assert!(group.running(1).driver.standing().commit > LogIndex(1));
 }
 
-/// The next leader would count from the note, and so from before the renewal.
+/// Otherwise the next leader would count from the checkpoint, which predates the renewal.
 #[test]
 fn a_renewal_waits_until_what_was_noted_is_taken_back() {
     let mut world = World::new(1);

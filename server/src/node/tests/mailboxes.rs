@@ -1,4 +1,4 @@
-//! Hand-overs between runtimes and threads.
+//! Tests passing requests and results between runtimes and threads.
 
 use std::{
     future::Future,
@@ -79,7 +79,7 @@ impl World {
         pin!(waiting).poll(&mut Context::from_waker(&waker))
     }
 
-    /// What the carrier handed to raft: the tickets of each batch.
+    /// Returns the tokens of each batch that the dispatch task passed to Raft.
     fn handed_over(&self) -> Vec<Vec<Ticket>> {
         let mut events = Vec::new();
         self.raft.take(&mut events, Some(std::time::Duration::ZERO));
@@ -138,7 +138,7 @@ fn an_answer_that_nobody_waits_for_is_dropped() {
     world.answer(&[gone]);
     world.carry();
     assert_eq!(world.in_flight.proposals(), 0);
-    // The slot is used again, under another generation; the old answer comes twice.
+    // The slot is reused with a new generation, and the old result arrives again.
     let mut next = world.propose(10).unwrap();
     world.carry();
     let ticket = world.handed_over().remove(0)[0];

@@ -1,5 +1,5 @@
-//! Random schedules: messages lost, doubled and reordered, members crash with what they had not persisted, disks and state
-//! machines that lag. Whatever happens, members apply the same entries, and nothing that was applied is ever lost.
+//! Tests random schedules with lost, duplicated and reordered messages, crashes, and lagging disks and state machines.
+//! Members must apply the same entries and never lose an applied one.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ use crate::{
 struct Oracle {
     truth: BTreeMap<LogIndex, LogEntry>,
     leaders: BTreeMap<u64, u64>,
-    /// What was applied anywhere when a read began: its index may not be below.
+    /// The highest index applied anywhere when each read began. Its read index must not be lower.
     reads: BTreeMap<u64, LogIndex>,
     /// Where each proposal was applied.
     executed: BTreeMap<(u64, u64, u64), LogIndex>,
-    /// Of them, those that were proposed on a member that did not lead.
+    /// Number of applied proposals that a non-leader made.
     forwarded: usize,
     reads_confirmed: usize,
 }
@@ -125,7 +125,7 @@ fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals:
     }
 }
 
-/// Entries, terms, reads, forwarded proposals, and what was applied.
+/// Returns the numbers of entries, terms, reads and forwarded proposals, and a trace of the applied entries.
 fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, String) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut group = Group::new(members, seed);
@@ -138,7 +138,7 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
         step(&mut group, &mut oracle, &mut rng, &mut proposals);
         oracle.look(&mut group);
     }
-    // Heal: everybody runs, nothing is lost, time goes by. The group must get on.
+    // Restart all members and stop injecting faults. The group must make progress.
     for id in 1..=members {
         if group.member(id).running.is_none() {
             group.start(id);

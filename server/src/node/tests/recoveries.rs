@@ -1,4 +1,4 @@
-//! What a start makes of the log and the state that it finds.
+//! Tests how start-up reconciles the log and the state.
 
 use crate::{
     engine::Engine,

@@ -1,4 +1,4 @@
-//! What a leader makes of the questions of a member that recovers.
+//! Tests how a leader handles a recovering member's requests.
 
 use super::group::Group;
 use crate::{
@@ -9,14 +9,14 @@ use crate::{
     types::{LogIndex, MemberId, Term},
 };
 
-/// n3 goes.
+/// Returns a group with n3 stopped.
 fn group() -> Group {
     let mut group = Group::led();
     group.stop(3);
     group
 }
 
-/// n3 asks; what it is told, in which term and at which index.
+/// Sends a recovery request from n3. Returns the response's state, term and index.
 fn ask(group: &mut Group, to: u64, term: u64, question: u64, applied: u64) -> (RecoverState, u64, u64) {
     let recover = Recover { question, state: RecoverState::Asks };
     let message = Message::new(MessageKind::RecoverAsk, MemberId(3), MemberId(to), Term(term));
@@ -33,7 +33,7 @@ fn ask(group: &mut Group, to: u64, term: u64, question: u64, applied: u64) -> (R
 fn the_end_of_the_log_is_named_once_the_leader_has_proven_itself() {
     let mut group = group();
     assert_eq!(ask(&mut group, 2, 1, 7, 0), (RecoverState::Follows, 1, 0));
-    // Nobody confirms it.
+    // No follower can confirm the leader.
     group.cut.extend([(1, 2), (2, 1)]);
     assert_eq!(ask(&mut group, 1, 1, 7, 0), (RecoverState::Confirms, 1, 0));
     group.settle();
@@ -45,10 +45,10 @@ fn the_end_of_the_log_is_named_once_the_leader_has_proven_itself() {
     assert_eq!(ask(&mut group, 1, 1, 7, 0), (RecoverState::Target, 1, 4), "as of the first question");
     let rescue = Rescue { to: MemberId(3), least: LogIndex(4) };
     assert_eq!(std::mem::take(&mut group.rescues), [rescue]);
-    // As long as questions come; and none for a state that is as far.
+    // Requests trigger snapshots, unless the requester's state has reached the target.
     assert_eq!(ask(&mut group, 1, 1, 7, 4), (RecoverState::Target, 1, 4));
     assert!(group.rescues.is_empty());
-    // Another life of the same member.
+    // Another boot of the same member.
     assert_eq!(ask(&mut group, 1, 1, 8, 0), (RecoverState::Confirms, 1, 0));
     group.settle();
     assert_eq!(ask(&mut group, 1, 1, 8, 0), (RecoverState::Target, 1, 5));
@@ -83,7 +83,7 @@ fn who_recovers_is_not_asked_to_lead() {
     let leader = (1..=2).find(|id| group.running(*id).driver.standing().leading).expect("two of three are enough");
     let term = group.running(leader).driver.standing().term.0;
     group.stop(3 - leader);
-    // n3 has as much of the log as anybody, as far as the leader knows, and speaks; n3 has no raft.
+    // To the leader, n3 is up to date and sending messages, but it is not running Raft.
     let _ = ask(&mut group, leader, 1, 7, 0);
     group.now_ms += 1_001;
     let _ = ask(&mut group, leader, 1, 7, 0);

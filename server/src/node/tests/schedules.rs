@@ -1,4 +1,4 @@
-//! Handlers, their runtime's carrier and the member's thread, in any order.
+//! Tests interleavings of handlers, their runtime's dispatch task and the member's thread.
 
 use std::sync::{
     Arc, Mutex,
@@ -26,7 +26,7 @@ fn answer() -> Outcome {
     Outcome::Answer(Ok(Answer { reply: Reply::Done, revision: Revision(1), term: Term(1) }))
 }
 
-/// Answers each proposal, until nothing comes any more.
+/// Responds to each proposal until the queue closes.
 fn serve(raft: &Queue<Event>, mailbox: &Mailbox) {
     let mut events = Vec::new();
     while raft.take(&mut events, None) != Taken::Closed {
@@ -50,7 +50,7 @@ fn each_handler_is_answered() {
         });
         let carrier = future::spawn(Carrier::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
         let ask = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("there is room");
-        // One gives up at once; its outcome finds nobody.
+        // One handler cancels immediately, so its result has no waiter.
         drop(ask());
         let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(ask())).collect();
         for handler in handlers {
@@ -65,7 +65,7 @@ fn each_handler_is_answered() {
     shuttle::check_pct(run, ORDERS, 3);
 }
 
-/// What a queue's thread, or who stands in for it, was given.
+/// The items processed by the consumer or by inline steps.
 #[derive(Default)]
 struct Done(Mutex<Vec<u8>>);
 
@@ -99,7 +99,7 @@ fn whoever_stands_in_all_is_done_once_and_in_order() {
             move || {
                 pushers.into_iter().for_each(|pusher| pusher.join().expect("it does not panic"));
                 while !queue.is_empty() {
-                    // A wake that was lost leaves something here for ever.
+                    // A lost wake-up would leave an item here forever.
                     thread::yield_now();
                 }
                 queue.push(u8::MAX);

@@ -1,4 +1,4 @@
-//! Scripts: raft's steps in a notation that can be read.
+//! Golden scripts that show Raft's steps in a readable notation.
 
 use std::error::Error;
 
@@ -45,7 +45,7 @@ impl goldenscript::Runner for Runner {
                 group.stop(id);
                 String::new()
             }
-            // What was applied so far would survive a crash.
+            // Makes all applied entries survive a crash.
             "flush" => {
                 let member = group.member(id);
                 member.flushed = member.applied.len();
@@ -76,7 +76,7 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-/// Time, the network, and what leaders are told.
+/// Runs commands for time, the network and leader notifications.
 fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>) -> Result<String, Box<dyn Error>> {
     let out = match name {
         "tick" => group.tick(id, args.next_pos().map_or(Ok(1), str::parse)?),
@@ -95,12 +95,12 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
             group.network.clear();
             String::new()
         }
-        // Everything under way is there twice.
+        // Duplicates every in-flight message.
         "repeat" => {
             group.network.extend(group.network.clone());
             String::new()
         }
-        // What is under way from one member to another stays there until it is let go.
+        // Holds the in-flight messages of one link until `let-go`.
         "keep" => {
             let link = (needed(&mut args, "from")?, needed(&mut args, "to")?);
             let kept = group.network.extract_if(.., |message| (message.from.0, message.to.0) == link);
@@ -111,7 +111,7 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
             group.network.append(&mut group.kept);
             String::new()
         }
-        // A link that loses everything, in one direction.
+        // Makes a link drop all messages in one direction.
         "cut" => {
             group.cut.insert((needed(&mut args, "from")?, needed(&mut args, "to")?));
             String::new()
@@ -128,16 +128,16 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
             let (member, last) = (MemberId(needed(&mut args, "from")?), LogIndex(needed(&mut args, "last")?));
             group.drive(id, vec![Input::PeerOffers { member, last }])
         }
-        // As the transport does with proposals when the connection is gone.
+        // Returns proposals as unsent, as the transport does after a disconnect.
         "bounce" => {
             let is_lost = |message: &mut Message| message.from.0 == id && message.kind == MessageKind::Propose;
             let lost = group.network.extract_if(.., is_lost).map(Input::Unsent);
             let lost: Vec<_> = lost.collect();
             group.drive(id, lost)
         }
-        // Time goes by for everybody, and nothing is lost but what a cut link loses. Says who leads then.
+        // Advances time on all members and prints the leader. Only cut links drop messages.
         "wait" => group.wait(args.next_pos().ok_or("how many ms?")?.parse()?),
-        // The reads that were confirmed since it was asked for last.
+        // Prints the reads confirmed since the last call.
         "confirmed" => group.reads_confirmed(),
         // The keys that each member has applied.
         "applied" => group.keys(),
@@ -147,7 +147,7 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
     Ok(out)
 }
 
-/// Members that come and go.
+/// Runs commands that change the membership.
 fn membership(
     group: &mut Group,
     id: u64,

@@ -1,5 +1,5 @@
-//! A leader that applies the grant of a session late, when its holder has come by another stream already. What the first stream
-//! said is late too.
+//! Tests a leader that applies a session's grant late, after the holder has moved to another stream. Messages from the
+//! first stream also arrive late.
 
 use crate::{
     engine::Engine,
@@ -14,7 +14,7 @@ const OWN: Term = Term(2);
 const TTL_MS: i64 = 5_000;
 const GRACE_MS: u64 = 300;
 
-/// All happens at time 0.
+/// A leader whose clock stays at 0.
 struct Leader {
     keeper: Keeper,
     desk: LeaseDesk,

@@ -1,4 +1,4 @@
-//! A whole member on a real disk: threads, runtimes, RocksDB.
+//! Tests a complete member with a real disk, threads, runtimes and RocksDB.
 
 use std::{path::Path, thread, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 };
 
 const RUNTIMES: u64 = 4;
-/// Handlers of one runtime that propose at once.
+/// Concurrent proposers per runtime.
 const CLIENTS: u64 = 64;
 const PUTS: u64 = 2_500;
 
@@ -28,7 +28,7 @@ fn config(dir: &Path) -> NodeConfig {
     let engine = EngineOptions { block_cache_bytes: 16 << 20, memtable_bytes: 16 << 20, max_open_files: 64 };
     let mut config =
         NodeConfig::sole(dir.join("data"), "one", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
-    // Several segments are used and cut.
+    // Small enough that several segments are used and truncated.
     config.log_segment_bytes = 4 << 20;
     config
 }
@@ -37,12 +37,12 @@ fn start(dir: &Path) -> Node {
     Node::start(config(dir)).unwrap()
 }
 
-/// How often a condition that only time brings about is looked at.
+/// Returns the polling interval for time-dependent conditions.
 fn looks() -> Interval {
     tokio::time::interval(Duration::from_millis(5))
 }
 
-/// Runs on a runtime of its own, as an api thread does.
+/// Runs `work` on its own runtime, as an API thread does.
 fn on_runtime<R: Send>(node: &Node, work: impl AsyncFnOnce(Handle) -> R + Send) -> R {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { work(node.handle()).await })
@@ -65,7 +65,7 @@ async fn put_many(handle: Handle, runtime: u64) {
                 assert!(matches!(answer.reply, Reply::Put(_)));
                 assert!(answer.revision > last, "one client's writes are in order");
                 last = answer.revision;
-                // What was answered can be read.
+                // An acknowledged write is readable.
                 let view = handle.linearizable().await.unwrap();
                 assert!(view.position.revision >= answer.revision);
                 assert!(mvcc::get(&view.view, key.as_bytes()).is_some());
@@ -111,7 +111,7 @@ fn ten_thousand_puts_survive_a_restart() {
     node.stop();
 }
 
-/// What a power cut leaves of a member that was answering a moment ago: the log is synced, the store is not flushed.
+/// Copies a running member's files to simulate a power failure: the log is synced, but the store is not flushed.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
@@ -139,7 +139,7 @@ fn what_was_answered_is_on_disk() {
     copy(&dir.path().join("data"), &crashed.path().join("data"));
     node.stop();
 
-    // Twice: the second start finds a flushed store below the end of the log, or none at all.
+    // Start twice: the second start finds a store flushed before the end of the log, or no store.
     for life in 1..=2_u32 {
         let node = start(crashed.path());
         on_runtime(&node, async |handle: Handle| {
@@ -171,7 +171,7 @@ fn a_member_publishes_itself() {
         }
     });
     node.stop();
-    // The identity is kept, whatever the settings of a later start are.
+    // A restart keeps the identity regardless of its settings.
     let mut other = config(dir.path());
     other.initial = Err("nobody looks at it".to_owned());
     let node = Node::start(other).unwrap();
@@ -232,7 +232,7 @@ fn a_mode_that_goes_on_refuses_what_is_not_there() {
     assert!(matches!(refused(another), StartError::Unexpected { .. }));
 }
 
-/// Whoever starts it again may have drawn another token, as an operator that lost the first Pod.
+/// A restart may use a different token, for example after the operator has lost the first Pod.
 #[test]
 fn a_founder_that_is_alone_keeps_its_ids() {
     let dir = tempfile::tempdir().unwrap();
@@ -306,7 +306,7 @@ fn a_watcher_is_told_and_history_goes() {
         let compact = command::Kind::Compact(Compact { revision: 3, automatic: false });
         handle.propose(compact, Bytes::new()).await.unwrap();
         assert_eq!(handle.read_view().position.compacted, Revision(3));
-        // The flush that makes it durable comes soon, and the space behind it.
+        // A flush soon makes the compaction durable; space is reclaimed afterwards.
         let mut look = looks();
         while node.stats().flushes.read().0.iter().sum::<u64>() == 0 {
             look.tick().await;
@@ -336,7 +336,7 @@ fn a_stopped_member_refuses() {
     let node = start(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let handle = runtime.block_on(async { node.handle() });
-    // The runtime does not run while the member stops: nobody may wait for its tasks.
+    // The runtime is not running here, so `stop` must not wait for its tasks.
     node.stop();
     runtime.block_on(async {
         assert_eq!(handle.propose(put("a", "b"), Bytes::new()).await.map(|_| ()), Err(Error::Stopped));

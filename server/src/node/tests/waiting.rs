@@ -1,4 +1,4 @@
-//! Whatever waits in this room has a bound and an end, and is told of either.
+//! Tests that every wait in `node` has a size limit and a deadline, and that waiters are notified of both.
 
 use std::{sync::Arc, thread, time::Duration};
 
@@ -26,7 +26,7 @@ use crate::{
     watch::Inbox,
 };
 
-/// Of a member that found five entries in its log, and has applied none.
+/// Returns the state of a member that started with five log entries and has applied none.
 fn shared() -> Shared {
     Shared::new(
         Identity { cluster: ClusterId(1), member: MemberId(1), boot: 1 },
@@ -140,7 +140,7 @@ fn what_is_offered_at_once_wakes_who_sleeps() {
     echo.join().unwrap();
 }
 
-/// That answer may be older than the read that joined since.
+/// The response may predate a read that was added later.
 #[test]
 fn a_late_answer_confirms_no_later_round() {
     let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());

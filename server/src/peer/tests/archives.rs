@@ -1,4 +1,4 @@
-//! Three whole members on real disks and sockets: one that was away while the others cut their logs comes back.
+//! Tests three members on real disks and sockets. One returns after the others have truncated their logs.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -22,7 +22,7 @@ use crate::{
     types::{LogIndex, Revision},
 };
 
-/// Longer than anything here takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Running {
@@ -37,7 +37,7 @@ fn config(folder: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
         .map(|(address, name)| InitialMember { name: name.to_owned(), peer_urls: vec![format!("http://{address}")] });
     NodeConfig {
         initial: Ok(initial.collect()),
-        // Small, so that a hundred requests fill several segments, and all but the last few entries may go.
+        // Small, so that a hundred requests fill several segments and all but a few entries can be truncated.
         log_segment_bytes: 256 << 10,
         max_request_bytes: 100 << 10,
         keep_log: KeepLog { entries: 5, follower_entries: 5, bytes: 64 << 20, flush_entries: u64::MAX },
@@ -45,7 +45,7 @@ fn config(folder: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
     }
 }
 
-/// Starts one member; its first start waits for the others, so that needs a thread for each.
+/// Starts one member. A first start waits for the others, so each needs its own thread.
 fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     let prepared = Node::prepare(config).unwrap();
     let identity = prepared.identity();
@@ -83,7 +83,7 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
 
 impl Running {
     fn stop(self) {
-        // Transfers under way hold the store until their connections end.
+        // Active transfers hold the store open until their connections close.
         self.peers.stop();
         self.node.stop();
     }
@@ -149,7 +149,7 @@ fn a_member_behind_a_cut_log_gets_the_state() {
     });
     a.write(1);
     until("the third member", || c.applied() == a.applied());
-    // How soon the others cut their logs is up to their reclaim threads: it stays away until they have.
+    // Truncation timing depends on the reclaim threads, so repeat until a snapshot is needed.
     let mut round = 1;
     while c.node.stats().archives_installed.load(Relaxed) == 0 {
         round += 1;
@@ -161,18 +161,18 @@ fn a_member_behind_a_cut_log_gets_the_state() {
         until("a flush", || flushes(&a) > before.0 && flushes(&b) > before.1);
         a.write(round + 100);
         c = start(config("c"), &listeners[2]);
-        // Writes go on while it catches up.
+        // Writes continue while the member catches up.
         b.write(round + 200);
         until("catching up", || c.applied() >= a.applied() && c.applied() >= b.applied());
     }
     assert_eq!(c.hash(), a.hash());
-    // It serves, and goes on as any other.
+    // The member now serves requests normally.
     c.write(99);
     until("the others", || a.applied() == c.applied() && b.applied() == c.applied());
     assert_eq!(a.hash(), c.hash());
     assert_eq!(b.hash(), c.hash());
     assert!(std::fs::read_dir(folder.path().join("c/archive")).unwrap().next().is_none(), "nothing is left over");
-    // And after a restart.
+    // The state survives a restart.
     c.stop();
     let c = start(config("c"), &listeners[2]);
     assert_eq!(a.hash(), c.hash());

@@ -1,4 +1,4 @@
-//! Frames survive any way of being cut on the way, and no bytes whatever make a reader panic.
+//! Tests that frames survive any fragmentation and that no input makes a reader panic.
 
 use std::{
     io,
@@ -51,7 +51,7 @@ const KINDS: [MessageKind; 21] = [
     MessageKind::Recovered,
 ];
 
-/// Gives its bytes in the pieces that chance decides.
+/// A reader that returns chunks of random size.
 struct Pieces {
     bytes: Bytes,
     rng: ChaCha8Rng,
@@ -75,7 +75,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// All frames, and how it ended.
+/// Returns all frames and the final error.
 fn read_all(bytes: impl Into<Bytes>, seed: u64) -> (Vec<frame::Kind>, WireError) {
     let mut reader = reader(bytes, seed);
     let mut frames = Vec::new();
@@ -103,7 +103,7 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
     let number = |rng: &mut ChaCha8Rng| rng.random::<u64>() >> rng.random_range(0..64);
     let kind = if rng.random_bool(0.2) { MessageKind::Append } else { KINDS[rng.random_range(0..KINDS.len())] };
     let index = rng.random_range(0..1 << 40);
-    // Only appends are cut; what is proposed is bounded where it is made.
+    // Only appends are split. Proposals are bounded when they are created.
     let entries = match kind {
         MessageKind::Append => rng.random_range(0..20),
         MessageKind::Propose | MessageKind::ProposeRefused => rng.random_range(0..3),
@@ -166,7 +166,7 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
     }
 }
 
-/// Joins what the wire cut: the same messages come out, and what was cut follows on itself.
+/// Reassembles split appends and checks that their parts are contiguous.
 fn join(pieces: Vec<Message>) -> Vec<Message> {
     let mut whole: Vec<Message> = Vec::new();
     for piece in pieces {
@@ -227,7 +227,7 @@ fn a_flipped_bit_ends_the_connection() {
         let place = rng.random_range(0..bad.len());
         bad[place] ^= 1 << rng.random_range(0..8);
         let (frames, end) = read_all(bad, rng.random());
-        // Whatever came before the damage may be whole; the damaged frame never comes out.
+        // Frames before the damage may be returned, but never the damaged one.
         assert!(frames.len() < 2, "{place}");
         assert!(matches!(end, WireError::Checksum | WireError::TooLong(_) | WireError::Closed), "{place}: {end:?}");
     }
@@ -244,7 +244,7 @@ fn no_bytes_make_a_reader_panic() {
             rng.fill_bytes(&mut raw);
             bytes.extend_from_slice(&raw);
         } else {
-            // A frame whose checksum fits, around damaged content.
+            // A frame with damaged content and a valid checksum.
             let mut message = pb::Frame {
                 kind: Some(frame::Kind::Messages(pb::Messages { messages: vec![message_out(message(&mut rng))] })),
             }
@@ -268,7 +268,7 @@ fn no_bytes_make_a_reader_panic() {
     assert!(decoded > 50, "some of it could be read: {decoded}");
 }
 
-/// A length that is claimed gets no memory before its bytes come.
+/// A declared length allocates no memory until its bytes arrive.
 #[test]
 fn lengths_are_bounded() {
     let head = |len: u32| [len.to_le_bytes(), [0; 4]].concat();
@@ -289,7 +289,7 @@ fn nobody_speaks_for_others() {
     }
 }
 
-/// A frame that would become a hundred times its size is not decoded; the smallest entries that a member may send are.
+/// A frame that would expand a hundredfold is rejected, but the smallest valid entries are accepted.
 #[test]
 fn frames_do_not_grow_in_memory() {
     let framed = |payload: &[u8]| {
@@ -314,14 +314,14 @@ fn frames_do_not_grow_in_memory() {
     wire::put_messages(&mut out, &mut vec![many]);
     let (frames, end) = read_all(out, 1);
     assert!(frames.len() > 3 && matches!(end, WireError::Closed), "{end:?}");
-    // What looks like a field inside of data is data.
+    // Payload bytes that resemble fields are not counted.
     let chunk = pb::ArchiveChunk { number: 1, last: false, data: Bytes::from(vec![0x0a; 1000]) };
     let mut out = BytesMut::new();
     wire::put_kind(&mut out, frame::Kind::ArchiveChunk(chunk.clone()));
     assert_eq!(read_all(out, 1).0, [frame::Kind::ArchiveChunk(chunk)]);
 }
 
-/// What stays of a small frame, as the entries of a log do, keeps none of the memory that it was read into.
+/// Retaining a small frame, as the log does with entries, must not retain the read buffer.
 #[test]
 fn a_small_frame_holds_only_itself() {
     let mut out = BytesMut::new();

@@ -1,4 +1,4 @@
-//! Every mismatch there is, judged at both ends.
+//! Tests every handshake mismatch at both ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ fn every_mismatch() {
         (Greeting { incarnation: 0, ..OTHER }, IS, None, Refusal::Malformed),
         (Greeting { incarnation: 0, ..OTHER }, IS, Some(0x22), Refusal::Malformed),
         (Greeting { level: 0, ..OTHER }, IS, None, Refusal::Malformed),
-        // The first that explains the most.
+        // The most informative mismatch takes precedence.
         (Greeting { protocol: 9, cluster: ClusterId(1), to: MemberId(9), ..OTHER }, NOT, Some(1), Refusal::Protocol),
         (Greeting { cluster: ClusterId(1), to: MemberId(9), ..OTHER }, NOT, Some(1), Refusal::Cluster),
         (Greeting { to: MemberId(9), ..OTHER }, NOT, Some(1), Refusal::Addressee),
@@ -84,7 +84,7 @@ fn both_ends_say_the_same_of_themselves() {
     }
 }
 
-/// What a later version might say is never taken for a yes.
+/// Unknown values from a later version never count as acceptance.
 #[test]
 fn unknown_numbers_are_refusals() {
     let answer = pb::HelloReply { refusal: 99, ..reply(&ME, LogIndex(0), Ok(()), None) };
@@ -104,14 +104,14 @@ fn gate(dir: &std::path::Path) -> Gate<RealIo> {
 fn remembered_before_let_in() {
     let temp = tempfile::tempdir().unwrap();
     assert_eq!(gate(temp.path()).admit(&OTHER, false).unwrap().member(), MemberId(2));
-    // Another process of this member, after a crash.
+    // Simulate a restart after a crash.
     let again = gate(temp.path());
     assert!(again.admit(&OTHER, false).is_ok());
     match again.admit(&Greeting { incarnation: 0x23, ..OTHER }, false) {
         Err(Closed::Refused { refusal: Refusal::Incarnation, known: Some(0x22) }) => {}
         other => panic!("{other:?}"),
     }
-    // Who is refused is not remembered.
+    // A rejected peer is not recorded.
     assert!(again.admit(&Greeting { member: MemberId(3), cluster: ClusterId(1), ..OTHER }, false).is_err());
     assert!(again.admit(&Greeting { member: MemberId(3), incarnation: 0x33, ..OTHER }, false).is_ok());
 }
@@ -124,7 +124,7 @@ fn who_was_removed_stays_out_after_a_restart() {
     assert!(matches!(answer, Err(Closed::Refused { refusal: Refusal::Removed, .. })));
 }
 
-/// Who votes may not know yet what a learner does, and may need the vote of the one that leaves.
+/// Voters may learn of a removal later than a learner, and may still need the removed member's vote.
 #[test]
 fn a_learner_sends_nobody_away() {
     let temp = tempfile::tempdir().unwrap();
@@ -160,7 +160,7 @@ fn a_first_start_asks_everybody() {
     assert_eq!(*Greetings::new(BTreeSet::new()).state(), Greeted::All);
 }
 
-/// Who is not in the table yet is let in if it says where it is reached; who was removed never is.
+/// A member missing from the table is admitted if it advertises an address, unless it was removed.
 #[test]
 fn a_member_that_is_new_here() {
     let temp = tempfile::tempdir().unwrap();
@@ -172,14 +172,14 @@ fn a_member_that_is_new_here() {
     assert!(gate.said(admitted, there.clone()) && !gate.said(admitted, there.clone()));
     assert_eq!(gate.addresses()[&MemberId(9)], there);
     assert!(gate.admit(&new, false).is_ok(), "from now on it is known");
-    // The table says otherwise, and both addresses are tried.
+    // If the table has a different address, both are tried.
     let members = BTreeMap::from([(MemberId(9), vec!["http://here:1".to_owned()])]);
     gate.follow(Roster { members, removed: [MemberId(2)].into(), ..Roster::default() });
     assert_eq!(gate.addresses()[&MemberId(9)], ["http://here:1", "http://there:1"]);
     assert!(matches!(gate.admit(&OTHER, true), Err(Closed::Refused { refusal: Refusal::Removed, .. })));
     gate.follow(Roster { removed: [MemberId(2), MemberId(9)].into(), ..Roster::default() });
     assert!(gate.addresses().is_empty());
-    // A crowd of strangers does not fill the file of those that are known.
+    // A flood of unknown members cannot fill the known-peers file.
     let crowd = (100..300).filter(|id| {
         let one = Greeting { member: MemberId(*id), incarnation: *id, ..OTHER };
         gate.admit(&one, true).is_ok_and(|admitted| gate.said(admitted, there.clone()))

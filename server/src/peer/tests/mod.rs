@@ -1,4 +1,4 @@
-//! Who is let in, what a frame may be, and two ends on real sockets.
+//! Tests of admission, framing and real connections.
 
 mod archives;
 mod frames;

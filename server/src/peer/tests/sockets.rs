@@ -1,4 +1,4 @@
-//! The room on real sockets: with itself, and with a member that is played by hand.
+//! Tests the peer transport on real sockets, against itself and against a scripted peer.
 
 use std::{
     collections::BTreeMap,
@@ -27,14 +27,14 @@ use crate::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-/// Longer than anything here takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn me(member: u64) -> Me {
     Me { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: 1 }
 }
 
-/// A member's room, with its folder.
+/// A member's peer transport and its directory.
 struct Room {
     transport: Transport,
     peers: Peers,
@@ -74,7 +74,7 @@ impl Room {
         Self { transport, peers, address, seen: Vec::new(), _folder: folder }
     }
 
-    /// Waits until something came to raft.
+    /// Waits until Raft receives the given event.
     fn until(&mut self, what: &str) {
         let began = Instant::now();
         while !self.seen.iter().any(|seen| seen == what) {
@@ -83,7 +83,7 @@ impl Room {
         }
     }
 
-    /// Gives a message to the outbox again and again, as raft does, until it arrives at `there`.
+    /// Resends a message, as Raft does, until `there` receives it.
     fn send_until(&self, message: &Message, there: &mut Self, what: &str) {
         let began = Instant::now();
         while !there.seen.iter().any(|seen| seen == what) {
@@ -133,13 +133,13 @@ fn two_members() {
     b.until("1 offers 101");
     a.send_until(&message(MessageKind::Heartbeat, 1, 2, 7, &[]), &mut b, "Heartbeat 7 from 1");
     b.send_until(&message(MessageKind::AppendResponse, 2, 1, 8, &[]), &mut a, "AppendResponse 8 from 2");
-    // Entries of three megabytes, which go over the wire as several appends that follow on each other.
+    // Three megabytes of entries are sent as several contiguous appends.
     a.send_until(&message(MessageKind::Append, 1, 2, 20, &[1 << 20, 1 << 20, 1 << 20, 5]), &mut b, "Append 22 from 1");
     b.until("Append 20 from 1");
     let traffic = |room: &Room, other| room.transport.outbox(MemberId(other));
     let ordering = std::sync::atomic::Ordering::Relaxed;
     assert_eq!(traffic(&a, 2).traffic.connected.load(ordering), 2);
-    // What was written is counted behind the write, and a ping comes four times a second.
+    // Poll, because bytes are counted after the write and pings are sent four times a second.
     let counted = || {
         let traffic = &traffic(&a, 2).traffic;
         traffic.sent_bytes.load(ordering) > 3 << 20 && traffic.round_trips().0.iter().sum::<u64>() > 0
@@ -150,7 +150,7 @@ fn two_members() {
         std::thread::park_timeout(Duration::from_millis(10));
     }
 
-    // One goes: the other learns of it, and finds the one that comes in its place.
+    // Stop one member. The other notices, and reconnects after the restart.
     let Room { peers, address, _folder: folder, .. } = b;
     peers.stop();
     a.until("2 is unreachable");
@@ -159,7 +159,7 @@ fn two_members() {
     a.seen.clear();
     a.send_until(&message(MessageKind::Heartbeat, 1, 2, 9, &[]), &mut b, "Heartbeat 9 from 1");
     drop(folder);
-    // One with another folder is not let in any more, and learns why.
+    // A member with a different data directory is rejected and learns why.
     b.peers.stop();
     let folder = tempfile::tempdir().unwrap();
     let config = PeersConfig {
@@ -207,7 +207,7 @@ fn an_archive_has_its_own_way() {
     drop(taking);
     assert_eq!(giving.receive(PATIENCE), Some(ToSender::Staged), "what was said last arrives");
     assert_eq!(giving.receive(PATIENCE), None);
-    // Whoever gives up is heard of at the other end.
+    // Abandoning a transfer closes the other end.
     let mut giving = a.transport.open_pipe(MemberId(2)).unwrap();
     let mut taking = accepted.blocking_recv().unwrap();
     drop(a.transport.open_pipe(MemberId(2)));
@@ -219,7 +219,7 @@ fn an_archive_has_its_own_way() {
     b.peers.stop();
 }
 
-/// A member that is played by hand.
+/// A peer scripted by the test.
 struct ByHand {
     stream: TcpStream,
     bytes: BytesMut,
@@ -237,7 +237,7 @@ impl ByHand {
         self.stream.write_all(&out).unwrap();
     }
 
-    /// Says the magic number and the first message.
+    /// Sends the magic number and the first message.
     fn begin(&mut self, message: &impl prost::Message) {
         self.stream.write_all(&MAGIC).unwrap();
         self.say(message);
@@ -261,7 +261,7 @@ impl ByHand {
         assert_eq!(self.bytes.split_to(8), MAGIC[..]);
     }
 
-    /// None: the connection ended.
+    /// Reads a message. Returns `None` if the connection closed.
     fn hear<M: prost::Message + Default>(&mut self) -> Option<M> {
         if !self.need(8) {
             return None;
@@ -286,7 +286,7 @@ fn accept_by_hand(listener: &TcpListener) -> (ByHand, pb::Hello) {
 fn silence_ends_a_connection() {
     let (by_hand, at_hand) = listener();
     let mut room = Room::start(1, listener(), &[(2, at_hand)]);
-    // Both lanes are dialled; each hears its answer, and then nothing any more although the connection stays open.
+    // Both lanes get a reply, then nothing more although their connections stay open.
     let mut open = Vec::new();
     for _ in 0..2 {
         let (mut connection, _) = accept_by_hand(&by_hand);
@@ -294,7 +294,7 @@ fn silence_ends_a_connection() {
         open.push(connection);
     }
     room.until("2 is unreachable");
-    // And it tries again.
+    // The member dials again.
     let (_, hello) = accept_by_hand(&by_hand);
     assert_eq!((hello.member, hello.to, hello.last_index), (1, 2, 101));
     drop(open);
@@ -351,7 +351,7 @@ fn what_does_not_belong_ends_a_connection() {
             while by_hand.hear::<pb::Frame>().is_some() {}
         }
     }
-    // Nothing of it came to raft but what the hellos said, and that nobody listens where 2 is dialled.
+    // Raft received only the hellos' log index and the failures to dial member 2.
     room.until("2 offers 3");
     assert!(room.seen.iter().all(|seen| seen == "2 offers 3" || seen == "2 is missed"), "{:?}", room.seen);
     for refusal in [Refusal::Stranger, Refusal::Cluster, Refusal::Addressee, Refusal::Incarnation] {
@@ -377,7 +377,7 @@ fn what_does_not_belong_ends_a_connection() {
     room.peers.stop();
 }
 
-/// The gate `SetMemberLocalAddr`: others see the address that was chosen.
+/// With the `SetMemberLocalAddr` feature gate, peers see the configured source address.
 #[test]
 fn connections_come_from_the_chosen_address() {
     let (listener, address) = listener();

@@ -1,32 +1,32 @@
-//! Whether members that were asked for their hashes hold the same, and who does not.
+//! Determines from their hashes whether members agree, and which ones differ.
 
 use std::collections::BTreeMap;
 
 use crate::types::{MemberId, Revision};
 
-/// A member's hash over the key space at the revision that was asked for.
+/// A member's key space hash at the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sample {
     pub(super) hash: u32,
-    /// Hashes are comparable only where history was forgotten up to the same revision.
+    /// Hashes are comparable only if their compaction revisions match.
     pub(super) compacted: Revision,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// All members hold the same.
+    /// All members agree.
     Same,
     /// A majority could be compared, and holds the same.
     Partly,
     /// No difference was found, but only a minority could be compared.
     TooFew,
-    /// These do not hold what a majority of all members holds.
+    /// These members differ from the majority.
     Corrupt(Vec<MemberId>),
-    /// They differ, and no majority of all members holds the same: nobody knows who is right.
+    /// The members differ, and no majority agrees.
     Unclear,
 }
 
-/// `own` against the others, of whom those that did not answer have none.
+/// Compares `own` with the other samples. A member that did not respond has `None`.
 pub(super) fn judge(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>)]) -> Verdict {
     let comparable: Vec<(MemberId, u32)> = others
         .iter()

@@ -1,4 +1,4 @@
-//! One question to one instance.
+//! A single probe of a service instance.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{config::Targets, unary};
 
-/// As its key has it, in JSON.
+/// A probe definition, stored as JSON in the check's key.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Probe {
     #[serde(flatten)]
@@ -27,11 +27,11 @@ pub(super) struct Probe {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Way {
-    /// A URL that has to answer with 200 to 299.
+    /// A URL that must respond with a 2xx status.
     Http(String),
-    /// An address, `host:port`, that has to take a connection.
+    /// A `host:port` address that must accept a connection.
     Tcp(String),
-    /// An address whose `grpc.health.v1.Health` has to say that it serves.
+    /// An address whose `grpc.health.v1.Health` service must report `SERVING`.
     Grpc(String),
 }
 
@@ -63,7 +63,7 @@ impl Probe {
     }
 
     /// # Errors
-    /// Why it is not well, for people.
+    /// Returns a human-readable reason if the instance is unhealthy.
     pub(super) async fn ask(&self, allowed: &[Targets]) -> Result<(), String> {
         let asked = async {
             match &self.way {
@@ -77,7 +77,7 @@ impl Probe {
     }
 }
 
-/// A name may stand for another address each time: the one that is connected to is the one that was held against the list.
+/// Connects to exactly the address that passed the allowlist, because a name may resolve differently each time.
 async fn connect(address: &str, allowed: &[Targets]) -> Result<TcpStream, String> {
     let found: Vec<SocketAddr> = lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.collect();
     let mut last = format!("{address} is not among --health-checks-targets");
@@ -90,7 +90,7 @@ async fn connect(address: &str, allowed: &[Targets]) -> Result<TcpStream, String
     Err(last)
 }
 
-/// Where to connect, what to say as the host, and what to ask for.
+/// Returns the URL's `host:port` and the parsed URI.
 fn parse_url(url: &str) -> Result<(String, Uri), String> {
     let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
     match (uri.scheme_str(), uri.host()) {
@@ -106,7 +106,7 @@ async fn http(url: &str, allowed: &[Targets]) -> Result<(), String> {
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nuser-agent: conclave\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
-    // `HTTP/1.1 200`: nobody reads more.
+    // Read only as far as `HTTP/1.1 200`.
     let mut begins = [0; 12];
     stream.read_exact(&mut begins).await.map_err(|_| "no answer of HTTP".to_owned())?;
     let status = begins.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..)).unwrap_or_default();

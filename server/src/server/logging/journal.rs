@@ -1,5 +1,5 @@
-//! systemd's journal in its own protocol: one datagram of fields for each line
-//! (<https://systemd.io/JOURNAL_NATIVE_PROTOCOL/>), with the fields that etcd sends.
+//! Logs to the systemd journal with its native protocol (<https://systemd.io/JOURNAL_NATIVE_PROTOCOL/>): one datagram
+//! per line, with the same fields as etcd.
 
 use std::{
     io::{self, Write},
@@ -13,7 +13,7 @@ const SOCKET: &str = "/run/systemd/journal/socket";
 
 pub(super) struct Journal {
     socket: UnixDatagram,
-    /// The name under which the program was called: `etcd` behind a link.
+    /// The name that the program was invoked as, such as `etcd` through a link.
     identifier: String,
 }
 
@@ -28,7 +28,7 @@ impl Journal {
         Ok(Self { socket, identifier: crate::config::program() })
     }
 
-    /// A line that the journal does not take goes to standard error, as etcd's do.
+    /// Writes a line, falling back to standard error as etcd does.
     pub(super) fn write(&self, line: &[u8]) -> io::Result<()> {
         match self.socket.send(&self.fields(line)) {
             Ok(_) => Ok(()),
@@ -39,7 +39,7 @@ impl Journal {
     fn fields(&self, line: &[u8]) -> Vec<u8> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let parsed: Value = serde_json::from_slice(line).unwrap_or_default();
-        // Lines for people have the level between tabs.
+        // The console format has the level in its second tab-separated field.
         let level = parsed["level"].as_str().or_else(|| std::str::from_utf8(line).ok()?.split('\t').nth(1));
         let priority = match level {
             Some("debug") => "7",
@@ -53,7 +53,7 @@ impl Journal {
         for (name, value) in texts {
             fields.extend_from_slice(format!("{name}={value}\n").as_bytes());
         }
-        // With its length, because a message may hold line feeds.
+        // Length-prefixed, because a message may contain newlines.
         fields.extend_from_slice(b"MESSAGE\n");
         fields.extend_from_slice(&(line.len() as u64).to_le_bytes());
         fields.extend_from_slice(line);

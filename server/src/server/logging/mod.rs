@@ -1,4 +1,4 @@
-//! Log lines as zap writes them, because log pipelines made for etcd read them.
+//! Logs in zap's format, for compatibility with etcd log pipelines.
 
 mod journal;
 mod output;
@@ -22,10 +22,10 @@ use tracing_subscriber::{
 use crate::config::{LogConfig, LogOutput, Rotation};
 use output::{Output, Outputs};
 
-/// Makes `config` the log of this process. Lines before it are lost.
+/// Installs the global logger. Earlier lines are lost.
 ///
 /// # Errors
-/// If an output cannot be opened.
+/// Fails if an output cannot be opened.
 pub(super) fn start(config: &LogConfig) -> Result<(), String> {
     let outputs = Outputs::open(config)?;
     let subscriber = tracing_subscriber::fmt()
@@ -33,15 +33,15 @@ pub(super) fn start(config: &LogConfig) -> Result<(), String> {
         .event_format(Zap { json: config.json })
         .with_writer(move || outputs.clone())
         .finish();
-    // A log that was set before (in a test) stays.
+    // Keep a logger that a test has already installed.
     let _ = tracing::subscriber::set_global_default(subscriber);
     Ok(())
 }
 
-/// A place for lines that are not the log's: each call writes one, its end included.
+/// Opens an output separate from the main log. Each call writes one line, which must include its newline.
 ///
 /// # Errors
-/// If it cannot be opened.
+/// Fails if the output cannot be opened.
 pub(super) fn open(
     output: &LogOutput,
     rotation: Rotation,
@@ -82,7 +82,7 @@ struct Line {
 
 impl Line {
     fn json(self) -> String {
-        // Written by hand so that the fields stand in zap's order.
+        // Formatted manually to keep zap's field order.
         let quoted = |text: &str| Value::from(text).to_string();
         let mut line = format!(
             "{{\"level\":\"{}\",\"ts\":\"{}\",\"caller\":{},\"msg\":{}",
@@ -157,14 +157,14 @@ fn level(level: Level) -> &'static str {
     }
 }
 
-/// The file's folder and name and the line, as zap shortens them.
+/// Formats the caller as `directory/file:line`, as zap does.
 fn caller(file: Option<&str>, line: Option<u32>) -> String {
     let file = file.unwrap_or("unknown");
     let short = file.rmatch_indices('/').nth(1).map_or(file, |(at, _)| &file[at + 1..]);
     format!("{short}:{}", line.unwrap_or(0))
 }
 
-/// A time since 1970 as `2026-01-31T12:34:56.123456Z`.
+/// Formats a Unix time as `2026-01-31T12:34:56.123456Z`.
 fn rfc3339(since_epoch: Duration) -> String {
     let seconds = since_epoch.as_secs();
     let (year, month, day) = civil(seconds / 86_400);
@@ -173,10 +173,10 @@ fn rfc3339(since_epoch: Duration) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
 }
 
-/// The Gregorian date of a day since 1970-01-01: in years that begin in March a leap day is the last day, and 400 of
-/// them have 146,097 days.
+/// Converts days since 1970-01-01 to a Gregorian date. Uses years that start in March, so that the leap day comes last;
+/// 400 years have 146,097 days.
 fn civil(days: u64) -> (u64, u64, u64) {
-    /// From 0000-03-01 to 1970-01-01.
+    /// Days from 0000-03-01 to 1970-01-01.
     const SHIFT: u64 = 719_468;
     let days = days + SHIFT;
     let (era, day_of_era) = (days / 146_097, days % 146_097);

@@ -1,4 +1,4 @@
-//! Where lines of the log go.
+//! Log destinations.
 
 use std::{
     fs::{File, OpenOptions},
@@ -13,21 +13,21 @@ use crate::config::{LogConfig, LogOutput, Rotation};
 #[derive(Clone)]
 pub(super) struct Outputs(Arc<Vec<Output>>);
 
-/// One place for lines.
+/// One log destination.
 pub(super) enum Output {
     Stderr,
     Stdout,
     Journal(Journal),
-    /// Lines are appended whole, also where several processes share the file.
+    /// Each line is appended atomically, even if several processes share the file.
     File(File),
     Rotating(Mutex<Rotating>),
 }
 
 impl Outputs {
-    /// Opens what is not open yet.
+    /// Opens all configured outputs.
     ///
     /// # Errors
-    /// In the words of etcd's log.
+    /// Fails with etcd's message if one cannot be opened.
     pub(super) fn open(config: &LogConfig) -> Result<Self, String> {
         let open = |output| Output::open(output, config.rotation);
         Ok(Self(Arc::new(config.outputs.iter().map(open).collect::<Result<_, _>>()?)))
@@ -35,10 +35,10 @@ impl Outputs {
 }
 
 impl Output {
-    /// `rotation` is for a file, which grows for ever without it.
+    /// Opens an output. Without `rotation`, a file grows without limit.
     ///
     /// # Errors
-    /// In the words of etcd's log.
+    /// Fails with etcd's message if it cannot be opened.
     pub(super) fn open(output: &LogOutput, rotation: Option<Rotation>) -> Result<Self, String> {
         let why = |path: &dyn std::fmt::Display, error: io::Error| format!("couldn't open sink \"{path}\": {error}");
         Ok(match (output, rotation) {
@@ -58,17 +58,17 @@ impl Output {
         })
     }
 
-    /// Writes one line, its end included.
+    /// Writes one line, which must include its newline.
     ///
     /// # Errors
-    /// If it is not, or not wholly, there.
+    /// Fails if the line was not completely written.
     pub(super) fn write(&self, line: &[u8]) -> io::Result<()> {
         match self {
             Self::Stderr => io::stderr().write_all(line),
             Self::Stdout => io::stdout().write_all(line),
             Self::Journal(journal) => journal.write(line),
             Self::File(file) => (&*file).write_all(line),
-            // Whoever panicked while writing left a whole file: lines are written in one call.
+            // Ignore poisoning: each line is one write, so the file is intact.
             Self::Rotating(file) => file.lock().unwrap_or_else(PoisonError::into_inner).write(line),
         }
     }
@@ -76,7 +76,7 @@ impl Output {
 
 impl Write for Outputs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // An output that fails (a full disk) keeps the others from nothing, and there is nowhere to tell it.
+        // A failing output, such as a full disk, must not affect the others, and the error cannot be logged.
         for output in self.0.iter() {
             let _ = output.write(line);
         }

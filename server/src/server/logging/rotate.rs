@@ -1,5 +1,5 @@
-//! A log file that is changed for a new one when it is large, as the Go package lumberjack does for etcd: the same names, so
-//! that whatever collects or removes old files goes on finding them.
+//! Size-based log rotation. Uses the file names of lumberjack, etcd's rotation package, so that existing tools still
+//! find old files.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -15,10 +15,10 @@ use flate2::{Compression, write::GzEncoder};
 
 use crate::config::Rotation;
 
-/// lumberjack's size where none is given, in MiB.
+/// lumberjack's default maximum size, in MiB.
 const USUAL_SIZE: u32 = 100;
 
-/// When a file was set aside, in its name: `etcd-2026-12-17T23-54-11.801.log`.
+/// The timestamp format in rotated file names: `etcd-2026-12-17T23-54-11.801.log`.
 const STAMP: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 pub(super) struct Rotating {
@@ -27,7 +27,7 @@ pub(super) struct Rotating {
     most: u64,
     file: File,
     size: u64,
-    /// Wakes the thread that compresses and removes old files: neither may hold up who logs.
+    /// Wakes the thread that compresses and removes old files, so that this work never blocks logging.
     tidy: SyncSender<()>,
 }
 
@@ -39,12 +39,12 @@ impl Rotating {
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let size = file.metadata()?.len();
         let most = u64::from(if rotation.maxsize == 0 { USUAL_SIZE } else { rotation.maxsize }) << 20;
-        // One wake that waits is enough: the thread looks at all files.
+        // One pending wakeup is enough, because the thread scans all files.
         let (tidy, wakes) = sync_channel(1);
         let old = Old { path: path.to_owned(), rotation };
         thread::Builder::new().name("log-files".to_owned()).spawn(move || {
             for () in wakes {
-                // What cannot be removed or compressed now is found again the next time.
+                // Failures are retried on the next wakeup.
                 let _ = old.tidy();
             }
         })?;
@@ -78,19 +78,19 @@ impl Rotating {
     }
 
     fn wake(&self) {
-        // Full: it will look anyway.
+        // A full channel means that a wakeup is pending.
         let _ = self.tidy.try_send(());
     }
 }
 
-/// `etcd.log` is `etcd` and `.log`.
+/// Splits `etcd.log` into `etcd` and `.log`.
 fn stem_and_extension(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     name.rfind('.')
         .map_or_else(|| (name.clone(), String::new()), |dot| (name[..dot].to_owned(), name[dot..].to_owned()))
 }
 
-/// The files that were set aside.
+/// The rotated files.
 struct Old {
     path: PathBuf,
     rotation: Rotation,
@@ -129,7 +129,7 @@ impl Old {
     }
 }
 
-/// Writes `path.gz` and removes `path`. The name comes last, so that a crash leaves no half of a file under it.
+/// Compresses `path` to `path.gz` and removes it. Renames last, so that a crash leaves no partial `.gz` file.
 fn squeeze(path: &Path) -> io::Result<()> {
     let mut from = File::open(path)?;
     let unfinished = PathBuf::from(format!("{}.gz.partial", path.display()));
@@ -168,7 +168,7 @@ mod tests {
         }
     }
 
-    /// Two files of a MiB and a third one; of the old ones the newer is kept, compressed, and strangers are left alone.
+    /// After two rotations, only the newer old file is kept and compressed. Unrelated files are untouched.
     #[test]
     fn a_large_file_is_set_aside() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -179,7 +179,7 @@ mod tests {
         let line = |letter: u8| vec![letter; 700 << 10];
         log.write(&line(b'a')).expect("written");
         for letter in [b'b', b'c'] {
-            // Names tell milliseconds; two files within one would be one.
+            // Names have millisecond resolution, so wait to avoid a collision.
             let before = log.path_aside();
             until(|| log.path_aside() != before);
             log.write(&line(letter)).expect("written");
@@ -193,7 +193,7 @@ mod tests {
         let mut old = Vec::new();
         flate2::read::GzDecoder::new(gz).read_to_end(&mut old).expect("gzip");
         assert_eq!(old, line(b'b'));
-        // A start goes on with the file that is there.
+        // A restart appends to the existing file.
         drop(log);
         let mut again = Rotating::open(&path, rotation).expect("opened");
         again.write(b"more\n").expect("written");

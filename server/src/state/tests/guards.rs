@@ -1,4 +1,4 @@
-//! Checks that need no key space: which mistake is told first, and what counts as a key written twice.
+//! Tests stateless validation: error precedence and duplicate keys.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
@@ -59,7 +59,7 @@ fn options_of_a_range() {
         (0, 0, Ok(())),
         (1, 0, Ok(())),
         (2, 0, Err(Error::StreamCustomSort)),
-        // Order NONE passes with every target: etcd asks for the order first.
+        // Order NONE passes with any target, because etcd checks the order first.
         (0, 4, Ok(())),
         (1, 4, Err(Error::StreamCustomSort)),
     ] {
@@ -73,7 +73,7 @@ fn options_of_a_range() {
     }
 }
 
-/// Key, then number, then duplicates: over the whole tree before the next kind is looked for.
+/// Operation counts and empty keys are checked across the entire tree before duplicates.
 #[test]
 fn order_of_mistakes_in_a_txn() {
     let many = |n| (0..n).map(|_| get("k")).collect::<Vec<_>>();
@@ -94,7 +94,7 @@ fn a_nested_txn_gets_what_is_left() {
     let inner = |n| nested((0..n).map(|_| get("k")).collect(), vec![]);
     assert_eq!(check_txn(&txn(vec![inner(2), get("k")], vec![]), 4), Ok(()));
     assert_eq!(check_txn(&txn(vec![inner(3), get("k")], vec![]), 4), Err(Error::TooManyOps));
-    // The longest list counts, in whichever branch it stands.
+    // The longest list counts, in either branch.
     assert_eq!(check_txn(&txn(vec![inner(2)], vec![get("a"), get("b"), get("c")]), 4), Err(Error::TooManyOps));
     assert_eq!(check_txn(&txn(vec![nested(vec![inner(0)], vec![])], vec![]), 1), Err(Error::TooManyOps));
     assert_eq!(check_txn(&txn(vec![inner(0)], vec![]), 1), Ok(()));
@@ -117,7 +117,7 @@ fn nested_txns_do_not_multiply() {
     assert_eq!((check_nesting(&wide, 9, 0), check_nesting(&wide, 8, 0)), (Ok(()), Err(Error::TooManyOps)));
 }
 
-/// Each line was tried on etcd 3.7.1.
+/// Each case was verified against etcd 3.7.1.
 #[test]
 fn keys_written_twice() {
     let duplicate = Err(Error::DuplicateKey);

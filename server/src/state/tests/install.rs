@@ -1,4 +1,4 @@
-//! A state exchanged for another one, with a crash between any two of the steps, on both engines.
+//! Tests snapshot installs on both engines, with a crash between any two steps.
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
@@ -17,7 +17,7 @@ use crate::{
     types::{LogIndex, Revision, Term},
 };
 
-/// A member that applied `entries` random entries, which are those of its first `entries` for any greater number.
+/// Returns a member that has applied the first `entries` entries of a fixed random sequence.
 fn member(engine: Engine, entries: usize) -> World {
     let mut rng = ChaCha8Rng::seed_from_u64(77);
     let mut world =
@@ -32,12 +32,12 @@ fn member(engine: Engine, entries: usize) -> World {
     world
 }
 
-/// The records of a state in pieces, as an archive gives them.
+/// Splits a state's records into batches, as a snapshot does.
 fn pieces(dump: &Dump) -> Vec<Dump> {
     dump.chunks(5).map(<[_]>::to_vec).collect()
 }
 
-/// The first `steps` steps of the exchange; true if that was all of them.
+/// Runs the first `steps` steps of an install. Returns true if it completed.
 fn install(state: &mut State, point: &Point, pieces: &[Dump], steps: usize) -> bool {
     if steps > 0 {
         state.install_begin(point.index, point.term);
@@ -77,7 +77,7 @@ fn source() -> Source {
     Source { point, dump: before, hash, next, after: dump(&world.view().view) }
 }
 
-/// What must be true once the exchange is done, however often it was begun.
+/// Checks the state after an install, regardless of how often it was restarted.
 fn check(mut state: State, source: &Source) {
     let view = state.read_view();
     assert_eq!(dump(&view.view), source.dump);
@@ -115,7 +115,7 @@ fn a_crash_between_any_two_steps_leaves_the_old_or_the_new() {
                 continue;
             }
             assert!(state.applied().0 <= LogIndex(60), "a state of the time before");
-            // The second time it is killed in the middle, too.
+            // Crash the second attempt too.
             install(&mut state, &source.point, &pieces, rng.random_range(0..pieces.len()));
             let mut state = State::open_with(twin.crash(&mut rng).into(), small());
             assert!(install(&mut state, &source.point, &pieces, usize::MAX));
@@ -147,7 +147,7 @@ fn rocksdb_ends_the_same() {
     }
 }
 
-/// An entry of which pieces were written is in the archive as a whole.
+/// The snapshot includes all of an entry that was only partially written here.
 #[test]
 fn what_was_half_applied_is_forgotten() {
     let source = source();
@@ -169,7 +169,7 @@ fn what_was_half_applied_is_forgotten() {
     check(State::open_with(world.engine.clone(), small()), &source);
 }
 
-/// Otherwise this member would take what the others refuse.
+/// Otherwise this member would accept commands that the others reject.
 #[test]
 fn authentication_comes_with_the_state() {
     let mut guarded = World::new(small());

@@ -1,7 +1,7 @@
-//! Requests as one line of text: `put k v lease=5 prev`, `del a..c`, `get a.. rev=3`,
-//! `txn if a.version=0 & b.value!=x then put a 1 ; { then get a..z } else del b`.
+//! Parses one-line requests: `put k v lease=5 prev`, `del a..c`, `get a.. rev=3`, `txn if a.version=0 & b.value!=x then
+//! put a 1 ; { then get a..z } else del b`.
 //!
-//! A range is `from..to`, or `from..` to the end of all keys. Operations are parted by `;`, a nested txn stands in braces.
+//! A range is `from..to`, or `from..` if unbounded. Operations are separated by `;`, and braces enclose a nested txn.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -75,7 +75,7 @@ pub(super) fn command(line: &str) -> Parsed<Kind> {
     if words.0.is_empty() { Ok(kind) } else { Err(format!("left over: {:?}", words.0)) }
 }
 
-/// Who comes and who goes.
+/// Parses membership commands.
 fn membership(name: &str, words: &mut Words<'_>) -> Parsed<Kind> {
     Ok(match name {
         "add" => Kind::MemberAdd(entry::MemberAdd {
@@ -112,7 +112,7 @@ fn membership(name: &str, words: &mut Words<'_>) -> Parsed<Kind> {
     })
 }
 
-/// Who may do what.
+/// Parses auth commands.
 fn auth(name: &str, words: &mut Words<'_>) -> Parsed<Kind> {
     let mut text = || words.next().map(str::to_owned);
     Ok(match name {
@@ -150,7 +150,7 @@ fn auth(name: &str, words: &mut Words<'_>) -> Parsed<Kind> {
     })
 }
 
-/// A `get` outside of a txn, which is no command.
+/// Parses a standalone `get`, which is not a log command.
 pub(super) fn range(line: &str) -> Parsed<pb::RangeRequest> {
     let mut words = Words(line.split_whitespace().skip(1).collect());
     get(&mut words)
@@ -176,7 +176,7 @@ impl<'a> Words<'a> {
         }
         there
     }
-    /// The options of one operation end where the operation does.
+    /// Returns the number of words left in the current operation.
     fn options(&self) -> usize {
         self.0.iter().position(|word| [";", "}", "else", "then"].contains(word)).unwrap_or(self.0.len())
     }
@@ -202,7 +202,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// `id@index` of its grant, each.
+/// Parses leases as `id@index`, where `index` is the grant's log index.
 fn ends(words: &mut Words<'_>) -> Parsed<Vec<entry::LeaseEnd>> {
     let end = |word: &str| {
         let (id, index) = word.split_once('@').ok_or_else(|| format!("{word} is not id@index"))?;

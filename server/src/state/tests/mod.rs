@@ -1,4 +1,4 @@
-//! Scripts tell the semantics in prose; a naive model judges random commands; crashes are placed between any two writes.
+//! State machine tests: golden scripts, random commands against a simple model, and crashes between any two writes.
 
 mod costs;
 mod guards;

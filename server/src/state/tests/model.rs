@@ -1,5 +1,4 @@
-//! The semantics once more, as plainly as they can be told, over maps that are copied: random commands must come to the
-//! same replies, the same keys and the same events.
+//! A simple reference model built on cloned maps. Random commands must produce the same responses, keys and events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,7 +149,7 @@ impl Model {
         }
     }
 
-    /// The branch that the compares choose; they see the keys before the txn, however deep they stand.
+    /// Returns the chosen branch. Comparisons at any depth see the keys as of before the txn.
     fn branch<'r>(&self, r: &'r pb::TxnRequest) -> (bool, &'r [pb::RequestOp]) {
         let held = r.compare.iter().all(|compare| self.holds(compare));
         (held, if held { &r.success } else { &r.failure })
@@ -244,7 +243,7 @@ fn puts(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Now and then an alarm, which is taken back soon, so that most commands are let in.
+/// Occasionally raises an alarm and soon clears it, so that most commands are accepted.
 fn alarm(rng: &mut ChaCha8Rng, standing: &mut Option<entry::Alarm>) -> Option<Kind> {
     let alarm = match standing {
         Some(_) if rng.random_ratio(1, 4) => entry::Alarm { raised: false, ..standing.take()? },
@@ -331,7 +330,7 @@ fn txn(rng: &mut ChaCha8Rng, depth: u32) -> pb::TxnRequest {
     pb::TxnRequest { compare, success: ops(rng), failure: ops(rng) }
 }
 
-/// A command that the door would let in.
+/// Returns a command that passes API validation.
 pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Kind {
     loop {
         return match rng.random_range(0..100) {
@@ -405,7 +404,7 @@ impl Seen {
     }
 }
 
-/// The events lead from the keys before to the keys after, in order; each says what the key was before the revision.
+/// Checks that the events turn `before` into `after`, and that each has the key's value from before the revision.
 fn check_events(applied: &Applied, before: &Keys, after: &Keys, seen: &mut Seen) {
     let mut keys = before.clone();
     let changes = match &applied.effects.events {

@@ -1,4 +1,4 @@
-//! Entries too wide for one batch, and crashes between any two of their pieces.
+//! Tests entries that span several batches, with a crash between any two.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -18,7 +18,7 @@ use crate::{
     types::{LogIndex, Revision, Term},
 };
 
-/// Batches so small that every operation is a piece of its own.
+/// Limits that put every operation in its own batch.
 const TINY: Limits = Limits { batch_bytes: 1, events_bytes: 16 << 20, window_keys: 3, dies_after: None };
 
 /// A world with some keys, some of them big enough that one deletion takes several steps.
@@ -46,12 +46,12 @@ fn entry(world: &mut World, line: &str, key: &str) -> Committed {
     world.committed(kind, key, term)
 }
 
-/// Opens the store again, as a process that starts does.
+/// Reopens the store, as after a restart.
 fn reopen(engine: &Engine, limits: Limits) -> State {
     State::open_with(engine.clone(), limits)
 }
 
-/// Applies with the process dying at its n-th write; says whether it died.
+/// Applies entries with a crash after `writes` writes. Returns whether it crashed.
 fn dies(engine: &Engine, limits: Limits, writes: u32, entries: &[Committed]) -> bool {
     let mut state = reopen(engine, Limits { dies_after: Some(writes), ..limits });
     catch_unwind(AssertUnwindSafe(|| state.apply(entries.to_vec()).expect("the entries may be applied"))).is_err()
@@ -62,7 +62,7 @@ fn hash(state: &State) -> u32 {
     mvcc::hash_kv(&view.view, view.position, Revision(0)).expect("the current revision has a hash").hash
 }
 
-/// Line by line what is wide, each in a world of its own.
+/// Commands that span several batches. Each runs on a fresh state.
 const WIDE: [&str; 7] = [
     "del wide..widf prev",
     "revoke 1",
@@ -111,7 +111,7 @@ fn same(left: &Dump, right: &Dump, what: &str) {
     assert_eq!(left.len(), right.len(), "{what}");
 }
 
-/// Who went on from a mark tells the same outcome, but neither the events nor the key-values of what was done before.
+/// A resumed entry has the same outcome, but lacks the events and key-values from before the crash.
 fn check_effects(again: &[Applied], applied: &[Applied], half: bool) {
     for (again, first) in again.iter().rev().zip(applied.iter().rev()) {
         assert_eq!(again.revision, first.revision);
@@ -129,7 +129,7 @@ fn check_effects(again: &[Applied], applied: &[Applied], half: bool) {
     }
 }
 
-/// A retry of a request that was applied in pieces, with crashes or without, is told the same.
+/// A retry of a multi-batch request gets the same response, with or without crashes.
 #[test]
 fn what_was_done_in_pieces_is_told_again() {
     for line in WIDE {
@@ -215,7 +215,7 @@ fn wide_events_are_not_held() {
     assert_eq!(reply.deleted, 40);
 }
 
-/// The store is the same to the byte, whether somebody watches or not.
+/// The store is byte-identical with and without watchers.
 #[test]
 fn what_nobody_watches_is_not_gathered() {
     let (mut watched, mut unwatched) = (prepared(), prepared());
@@ -231,7 +231,7 @@ fn what_nobody_watches_is_not_gathered() {
     assert_eq!(dump(&watched.view().view), dump(&unwatched.view().view));
 }
 
-/// While an entry is written in pieces, readers see the state before it.
+/// Readers see the previous state while an entry is partially written.
 #[test]
 fn readers_keep_the_view_before() {
     let mut world = prepared();

@@ -1,4 +1,4 @@
-//! Whatever happens to keys, a quota knows what is below its prefix, and nothing adds to one that is used up.
+//! Tests that quota usage stays accurate and that no write grows a full prefix.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};

@@ -1,4 +1,4 @@
-//! Runs `testscripts/*`: one entry a line, then what was answered and what watchers are told.
+//! Runs `testscripts/*`. Each line is one entry, and the output shows its response and events.
 
 use std::{error::Error, fmt::Write as _, path::Path, sync::Arc};
 
@@ -27,7 +27,7 @@ use crate::{
 
 struct Runner(World);
 
-/// Stands for a command that is not looked at.
+/// A placeholder for a command that is ignored.
 const PUT: super::super::entry::command::Kind =
     super::super::entry::command::Kind::Compact(super::super::entry::Compact { revision: 0, automatic: false });
 
@@ -59,8 +59,8 @@ impl goldenscript::Runner for Runner {
             "versions" => return Ok(self.versions()),
             "users" => return Ok(self.users()),
             "member" => self.member(line[1].parse()?),
-            // The leader's way out of a joint configuration; an entry of raft's kind that holds something else; and a
-            // change of members in an entry of which raft knows nothing.
+            // Respectively: leaving a joint configuration, a conf change entry with an unrelated command, and a
+            // membership change in a normal entry.
             "leave" | "odd" | "smuggled" => {
                 let mut committed =
                     self.0.committed(language::command(&line[1..].join(" ")).unwrap_or(PUT), &key, proposed);
@@ -188,7 +188,7 @@ impl Runner {
         self.0.state.bootstrap(&[member], conf_state.to_vec());
     }
 
-    /// Hands the last entry in again, as a restart does with what was not flushed.
+    /// Resubmits the last index, as a restart does with unflushed entries.
     fn again(&mut self) -> String {
         let index = self.0.last;
         self.0.last = LogIndex(index.0 - 1);

@@ -1,4 +1,4 @@
-//! The bytes on disk. These vectors are the format: they are added to, never changed.
+//! Golden vectors that define the on-disk format. Add to them, but never change them.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -83,7 +83,7 @@ fn remembered_request() {
     assert_eq!(Remembered::decode(&Bytes::from_static(b"\x01\x09\x03\x80\x01\x01no such error")), None);
 }
 
-/// What would take more than a few kilobytes is remembered by its first branch.
+/// An outcome over a few kilobytes records only its outermost branch.
 #[test]
 fn a_long_outcome_is_cut_short() {
     let long = Outcome { path: vec![true; 5_000], deleted: Vec::new() };
@@ -92,7 +92,7 @@ fn a_long_outcome_is_cut_short() {
     assert_eq!(Remembered::decode(&bytes), Some(remembered(Ok(Told::Long(true)))));
 }
 
-/// Every error that can be remembered must be told again by its text.
+/// Every recordable error must be decodable from its text.
 #[test]
 fn texts_of_errors_are_their_names_on_disk() {
     for error in Error::ALL {
@@ -101,7 +101,7 @@ fn texts_of_errors_are_their_names_on_disk() {
     }
 }
 
-/// Kept beside remembered outcomes, so it may not change with a version of this program.
+/// The checksum is stored with outcomes, so it must not change between versions.
 #[test]
 fn checksum_of_a_request() {
     let put = |value: &'static str| {
@@ -112,7 +112,7 @@ fn checksum_of_a_request() {
     assert_ne!(put("v"), put("w"));
 }
 
-/// The window holds as many keys as it may and no byte more, each under one age.
+/// Evicted keys leave no records, and each remaining key has one age record.
 #[test]
 fn what_leaves_the_window_leaves_the_store() {
     let engine = Engine::memory();

@@ -1,4 +1,4 @@
-//! A state over the engine in memory, driven entry by entry.
+//! A state on the in-memory engine, driven entry by entry.
 
 use std::sync::Arc;
 
@@ -108,7 +108,7 @@ impl World {
         self.state.read_view()
     }
 
-    /// A key hangs on the lease that its current version names, and on no other.
+    /// Checks that each key is attached only to the lease that its current version names.
     pub(super) fn check_leases(&self) {
         check_leases(&self.view().view);
     }

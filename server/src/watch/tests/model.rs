@@ -1,5 +1,5 @@
-//! Random clients against a naive model: a watcher is owed every change of its range from its start on, in order, none
-//! twice, none missing, whole revisions at a time, whatever fills up, compacts or closes meanwhile.
+//! Tests random clients against a simple model. Each watcher must receive every change in its range from its start,
+//! exactly once, in order and in complete revisions, despite full queues, compactions and closed streams.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,7 +18,7 @@ use crate::{
     watch::{Create, HubOptions, Inbox, Input, Published, StreamId, Taken},
 };
 
-/// What a client asked for and was not answered yet. Answers come in the order of questions.
+/// A pending request. Responses arrive in request order.
 #[derive(Clone, Debug)]
 enum Asked {
     Create(Create),
@@ -30,9 +30,9 @@ enum Asked {
 #[derive(Debug)]
 struct Known {
     create: Create,
-    /// The last event it was told: its revision, and its place among the changes of that revision.
+    /// The last event received: its revision and its index within that revision.
     last: Option<(Revision, usize)>,
-    /// Everything below is told or not of its concern.
+    /// All earlier revisions were delivered or are irrelevant.
     from: Revision,
     /// The highest revision that a header carried.
     header: i64,
@@ -83,7 +83,7 @@ fn concerns(create: &Create, change: &Change) -> bool {
 }
 
 impl Known {
-    /// The first change that it is owed at or below `to`.
+    /// Returns the first undelivered change at or below `to`.
     fn owed<'s>(&self, store: &'s Store, to: Revision) -> Option<(Revision, usize, &'s Change)> {
         let first = self.last.map_or(self.from, |(revision, _)| revision.max(self.from));
         if first > to {
@@ -102,7 +102,7 @@ impl Known {
 }
 
 impl Client {
-    /// Takes one response apart, and complains about whatever is not as the model has it.
+    /// Checks one response against the model.
     fn hear(&mut self, response: &WatchResponse, store: &Store, seen: &mut Seen) {
         let header = response.header.as_ref().expect("every response has a header");
         assert_eq!((header.cluster_id, header.member_id, header.raft_term), (7, 8, 3));
@@ -176,7 +176,7 @@ impl Client {
         assert!(!known.ended);
         assert!(response.compact_revision <= store.compacted.0);
         assert_eq!(response.header.as_ref().unwrap().revision, 0);
-        // It had not been told all that was compacted: a header at or above would have been a promise.
+        // A watcher that had reached the compacted revision must not be canceled.
         assert!(known.create.start.0 < response.compact_revision);
         assert!(known.last.is_none_or(|(revision, _)| revision.0 < response.compact_revision));
         known.ended = true;
@@ -195,7 +195,7 @@ impl Client {
             assert!(known.create.start <= revision, "progress before the start");
             assert!(known.owed(store, revision).is_none(), "progress at {revision} passes an event of {id}");
             assert!(all || known.create.progress_notify);
-            // Bookmarkable: from here on nothing at or below may come.
+            // Progress is a bookmark: no later event may be at or below it.
             known.from = known.from.max(revision.next());
         }
         assert!(spoken_for > 0);
@@ -231,7 +231,7 @@ impl Client {
                     seen.note("with what was replaced");
                 }
                 None => {
-                    // A compaction takes what its own revision replaced.
+                    // Compaction drops the previous values of its own revision.
                     assert!(!known.create.prev_kv || change.prev.is_none() || revision <= store.compacted);
                 }
             }
@@ -329,10 +329,10 @@ impl Model {
         let mut store = self.world.store.borrow_mut();
         let (low, high) = (store.compacted.0.max(1) + 1, store.revision.0);
         if low <= high {
-            // Mostly far behind, as in life; sometimes all there is.
+            // Usually compact an old revision, as in production; sometimes the latest.
             let at = if self.rng.random_bool(0.2) { high } else { self.rng.random_range(low..=low.midpoint(high)) };
             let at = Revision(at);
-            // In the middle of a read, if there is one before the next compaction.
+            // Compact during the next read, unless another compaction comes first.
             if self.rng.random_bool(0.3) && store.trap.is_none() {
                 store.trap = Some(at);
             } else if store.trap.is_none_or(|trap| trap < at) {
@@ -376,7 +376,7 @@ impl Model {
             6 => (Input::Refuse { stream, reason: "no".into() }, Some(Asked::Refuse)),
             7 => {
                 let Some(&watch_id) = watching.choose(&mut self.rng) else { return };
-                // A second question to cancel the same one would be passed over.
+                // A second cancel request would be ignored.
                 let asked = &self.clients[&stream].asked;
                 if asked.iter().any(|asked| matches!(asked, Asked::Cancel(id) if *id == watch_id)) {
                     return;
@@ -385,7 +385,7 @@ impl Model {
             }
             _ => (Input::Progress { stream }, None),
         };
-        // As the api: no requests are read while the outbox is held.
+        // Like the API, read no requests while the outbox is held.
         if self.world.outboxes[&stream].is_held() {
             return;
         }
@@ -438,7 +438,7 @@ impl Model {
         }
     }
 
-    /// False: there was nothing.
+    /// Returns false if there was nothing to take.
     fn take(&mut self, stream: StreamId) -> bool {
         let Some((frames, taken)) = self.world.take(stream) else { return false };
         let client = self.clients.get_mut(&stream).unwrap();
@@ -462,7 +462,7 @@ impl Model {
         }
     }
 
-    /// Everyone takes everything: then nothing may be owed, and everyone that lives is synced.
+    /// Drains all streams, then checks that no event is missing and no watcher lags.
     fn finish(&mut self) {
         self.world.store.borrow_mut().trap = None;
         self.world.publish();
@@ -506,7 +506,7 @@ fn everyone_is_told_everything_once_and_in_order() {
         }
     }
     println!("{seen:#?}");
-    // A run that never came into a situation proves nothing about it.
+    // Check that every scenario was exercised.
     for what in [
         "canceled",
         "created in the future",

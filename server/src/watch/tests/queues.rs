@@ -1,4 +1,4 @@
-//! The two queues at their bounds, and who wakes whom.
+//! Tests the limits and wakeups of the inbox and outbox.
 
 use std::{
     sync::{
@@ -77,7 +77,7 @@ fn outbox_takes_what_fits_and_one_frame_of_any_size() {
     assert!(outbox.is_held());
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::AllSendDrained));
     assert_eq!(frames, [frame(1, 5000)]);
-    // Still held: what was refused must come before what follows.
+    // Still held: the rejected frame must precede later ones.
     assert!(!outbox.push(frame(3, 1)));
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Pending);
     outbox.release();
@@ -114,7 +114,7 @@ fn outbox_wakes_its_task_once_for_many_frames_and_at_the_end_of_a_hold() {
 
     assert!(!outbox.push(frame(3, 100)));
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::AllSendDrained));
-    // The hold ends between the task's look at it and its take: it must not sleep.
+    // The hold ends between the task's check and its take, so the task must not sleep.
     outbox.release();
     outbox.wake();
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::All));
@@ -179,7 +179,7 @@ fn inbox_wakes_its_hub() {
     let inbox = Arc::new(Inbox::new(10, 1000));
     let waiting = std::thread::spawn({
         let inbox = inbox.clone();
-        // An hour: only a wake ends it.
+        // With a one-hour timeout, only a wakeup ends the wait.
         move || (inbox.wait(Duration::from_secs(3600)), taken(&inbox, 9).0, inbox.wait(Duration::from_secs(3600)))
     });
     assert!(inbox.send(create()));

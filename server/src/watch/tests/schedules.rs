@@ -1,4 +1,4 @@
-//! Apply, a stream and the hub, in any order.
+//! Explores interleavings of apply, a stream and the hub.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
 const ORDERS: usize = 20_000;
 const LAST: Revision = Revision(3);
 
-/// Whatever comes while somebody watches wakes the hub, though it sleeps on while nobody does.
+/// The hub may sleep while there are no watchers, but any input wakes it once there is one.
 #[test]
 fn the_hub_sees_what_comes() {
     let run = || {

@@ -1,4 +1,4 @@
-//! Scripts: what clients ask and what they are told, in prose that can be read.
+//! Golden scripts that show client requests and responses in readable form.
 
 use std::{collections::BTreeMap, error::Error, fmt::Write as _};
 

@@ -1,4 +1,4 @@
-//! Lagging watchers over the real store: the in-memory twin of the engine, and the feed of `mvcc`.
+//! Tests lagging watchers against the in-memory engine and the real `mvcc` change feed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,7 +28,7 @@ impl Member {
         let engine = Engine::memory();
         let position = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
         let view = ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() };
-        // No ring and small pieces: everything is read from the store, in many steps.
+        // With no ring and small batches, everything is read from the store in many steps.
         let hub = Hub::new(HubOptions { ring_bytes: 0, catch_up_bytes: 300, ..options() }, &view);
         Self { engine, position, told: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
     }
@@ -91,7 +91,7 @@ impl Member {
         assert!(self.inbox.send(Input::Create { stream, create }));
     }
 
-    /// What a watcher of all keys is owed from a revision on.
+    /// Returns the events that a watcher of all keys must receive, starting at `from`.
     fn owed(&self, from: i64) -> Vec<Event> {
         let changes = self.told.range(Revision(from)..).flat_map(|(_, changes)| changes);
         changes

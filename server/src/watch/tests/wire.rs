@@ -1,4 +1,4 @@
-//! What the bytes say when a client reads them: each body with its watch id is the WatchResponse that was meant.
+//! Tests that each body with its watch ID decodes to the intended WatchResponse.
 
 use conclave_proto::{
     etcdserverpb::{ResponseHeader, WatchResponse},
@@ -92,8 +92,8 @@ fn events_are_what_they_say() {
     }
 }
 
-/// At every limit: together the fragments are the response, each stays below the limit unless one event alone does not,
-/// none could have taken the next one's first event, and all but the last say that there is more.
+/// For every limit, the fragments add up to the response. Each is below the limit unless it has a single event, none
+/// could fit the next event, and all but the last set `fragment`.
 #[test]
 fn fragments_stay_below_the_limit() {
     let changes: Vec<Change> =

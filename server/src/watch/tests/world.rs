@@ -1,4 +1,4 @@
-//! A hub with a history to read and streams to look into.
+//! A test hub with a fake store and inspectable streams.
 
 use std::{
     cell::RefCell,
@@ -19,7 +19,7 @@ use crate::{
     watch::{Frame, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, Published, StreamId, Taken, lagging::Past},
 };
 
-/// A store that does what `mvcc` promises, as simply as can be.
+/// A minimal store with the semantics of `mvcc`.
 #[derive(Debug)]
 pub(super) struct Store {
     keys: BTreeMap<Bytes, KeyValue>,
@@ -28,12 +28,12 @@ pub(super) struct Store {
     pub(super) compacted: Revision,
     /// A compaction that comes in the middle of the next read.
     pub(super) trap: Option<Revision>,
-    /// What a reader does not find any more, though `log` keeps it for the model.
+    /// Readers cannot see revisions below this, although `log` keeps them for the model.
     dropped: Revision,
     pub(super) reads: usize,
 }
 
-/// What one request changes: a key with its new value, or without one if it is deleted.
+/// One request's changes: each key with its new value, or `None` to delete it.
 pub(super) type Ops<'a> = &'a [(&'a [u8], Option<&'a [u8]>)];
 
 impl Store {
@@ -49,7 +49,7 @@ impl Store {
         }
     }
 
-    /// None: nothing changed.
+    /// Returns `None` if nothing changed.
     pub(super) fn apply(&mut self, ops: Ops<'_>) -> Option<Vec<Change>> {
         let revision = self.revision.next();
         let mut changes = Vec::new();
@@ -101,7 +101,7 @@ impl Store {
             self.compact(trap);
             self.dropped = trap;
         }
-        // Who reads what is gone may notice it or not.
+        // A read of dropped history may or may not fail.
         if from < self.dropped && self.dropped.0 % 2 == 0 {
             return Err(Error::Compacted);
         }
@@ -157,7 +157,7 @@ impl World {
         self.publish();
     }
 
-    /// The store has it, the hub does not know yet.
+    /// Writes to the store without publishing to the hub.
     pub(super) fn write_only(&mut self, ops: Ops<'_>) {
         let Some(changes) = self.store.borrow_mut().apply(ops) else { return };
         let revision = self.store.borrow().revision;
@@ -194,7 +194,7 @@ impl World {
         panic!("the hub finds no rest");
     }
 
-    /// None: nothing to take.
+    /// Returns `None` if there is nothing to take.
     pub(super) fn take(&mut self, stream: StreamId) -> Option<(Vec<Frame>, Taken)> {
         let mut frames = Vec::new();
         match self.outboxes[&stream].poll_take(&mut Context::from_waker(Waker::noop()), &mut frames) {
