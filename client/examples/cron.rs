@@ -1,4 +1,4 @@
-//! Something that is done each second, by one instance, however many run and whichever of them is killed.
+//! Runs a job every second on one instance, even when several instances run and some are killed.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example cron &

@@ -1,4 +1,4 @@
-//! A hundred jobs, and three workers that crash in every tenth. Each job has its result in the end, written once.
+//! Runs 100 jobs on three workers that crash on every tenth job. Each result is written exactly once.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example jobs
@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let mut worker = queue.worker(&session);
     while queue.length().await.map(|left| left.ready + left.claimed)? > 0 {
-        // A real worker waits in `claim`, for ever. This one wants to go home.
+        // A real worker would block in `claim`. This one exits when the queue is empty.
         let Some(claim) = worker.try_claim(1).await?.pop() else {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             continue;

@@ -1,4 +1,4 @@
-//! A service of several instances, and a caller that does not notice when one of them is killed.
+//! Runs a service with several instances, and a client that keeps working when one is killed.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example service -- serve 127.0.0.1:7001 &
@@ -6,7 +6,7 @@
 //! cargo run -p conclave-client --example service -- call
 //! ```
 //!
-//! The service is gRPC's own health check, so that there is nothing to generate; any other takes the same lines.
+//! The example uses gRPC's health service to avoid code generation. Other services work the same way.
 
 use std::{env, error::Error, time::Duration};
 
@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn serve(client: &Client, address: &str) -> Result<(), Box<dyn Error>> {
     let (_, service) = tonic_health::server::health_reporter();
     let serving = tokio::spawn(tonic::transport::Server::builder().add_service(service).serve(address.parse()?));
-    // Found by others from here on, for as long as this process lives.
+    // The instance is discoverable until this process exits.
     let _registration = Registration::begin(client, "health", Record::new(address)).await?;
     println!("{address} serves");
     Ok(serving.await??)
@@ -40,7 +40,7 @@ async fn serve(client: &Client, address: &str) -> Result<(), Box<dyn Error>> {
 
 async fn call(client: &Client) -> Result<(), Box<dyn Error>> {
     let service = Discovery::begin(client, "health").await?;
-    // Asking twice does no harm, so a call that was lost may go out again.
+    // Health checks are idempotent, so lost calls can be retried.
     let options = ChannelOptions { repeatable: Repeatable::All, ..ChannelOptions::default() };
     let health = HealthClient::new(Channel::new(&service, options)?);
     let (mut calls, mut interval) = (JoinSet::new(), tokio::time::interval(INTERVAL));

@@ -1,4 +1,4 @@
-//! Settings that all instances follow while they run, with a check, and a way back.
+//! Shares live settings between instances, with validation and rollback.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example settings -- follow &
@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         },
         ["set", timeout_ms, retries] => {
             let settings = Settings { timeout_ms: timeout_ms.parse()?, retries: retries.parse()? };
-            // Refused if somebody else wrote since this was read, or if the check says no: nobody gets a bad value.
+            // Fails if the value is invalid or another client has written since it was read.
             config.write(&settings, &config.current()).await?;
         }
         ["back"] => {

@@ -1,4 +1,4 @@
-//! Eight counters, each kept in the memory of one instance. Start more, and shards move; kill one, and the others count on.
+//! Spreads eight in-memory counters over instances. Shards move when an instance starts or is killed.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example shards -- anna &
@@ -19,7 +19,7 @@ async fn main() -> Result<(), Error> {
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let mut member = Assigner::declare(&client, "examples/shards", 8).await?.join(&session, &name, 1).await?;
     loop {
-        // Those that are revoked have nothing to save, and end at their next write.
+        // Tasks for revoked shards have nothing to save, and stop at their next write.
         for shard in member.next().await?.gained {
             let client = client.clone();
             tokio::spawn(async move { while count(&client, &shard).await.is_err_and(|error| error.is_transient()) {} });
@@ -30,11 +30,11 @@ async fn main() -> Result<(), Error> {
 
 async fn count(client: &Client, shard: &Shard) -> Result<(), Error> {
     let key = format!("examples/counts/{}", shard.number());
-    // Read once: from here on nobody else can write it.
+    // One read is enough: only the shard's owner can write the key.
     let mut count: u64 =
         client.get(key.clone()).await?.and_then(|kv| str::from_utf8(&kv.value).ok()?.parse().ok()).unwrap_or(0);
     loop {
-        // A visitor comes.
+        // Simulate an incoming request.
         tokio::time::sleep(Duration::from_millis(200)).await;
         count += 1;
         shard.put(key.clone(), count.to_string()).await?;

@@ -1,4 +1,4 @@
-//! Money goes to and fro between two SQLite databases. Kill it whenever you like and start it again: together they have 200.
+//! Transfers money between two SQLite databases. The total stays at 200 across kills and restarts.
 //!
 //! ```sh
 //! cargo run -p conclave-client --features sqlite --example transfer -- FOLDER

@@ -1,4 +1,4 @@
-//! Reports that are made one after the other, by one worker at a time, however many run and whichever of them is killed.
+//! Produces reports in sequence on one worker at a time, even when several workers run and some are killed.
 //!
 //! ```sh
 //! cargo run -p conclave-client --example worker -- http://127.0.0.1:2379 anna &
@@ -21,7 +21,7 @@ async fn main() -> Result<(), Error> {
     loop {
         let session = Session::begin(&client, SessionOptions::default()).await?;
         let leader = session.election("reports/leader").campaign(name.clone()).await?;
-        // Ended in time, if the cluster is not heard of: before another worker can begin.
+        // If the cluster is unreachable, the work is cancelled before another worker can start.
         let end = leader.run(work(&client, &leader, &name)).await;
         eprintln!("{name} stops: {end:?}");
     }
@@ -34,7 +34,7 @@ async fn work(client: &Client, leader: &Leader, name: &str) -> Result<(), Error>
         // Making a report takes a while.
         tokio::time::sleep(Duration::from_millis(50)).await;
         report += 1;
-        // Written only if this worker still leads, even if it was asleep since it last looked.
+        // The write succeeds only if this worker is still the leader, even after a pause.
         leader.guard().put(DONE, report.to_string()).await?;
         println!("{name} made report {report}");
     }

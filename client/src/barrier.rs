@@ -1,19 +1,18 @@
-//! A gate that all wait at until somebody opens it.
+//! A barrier that blocks clients until it is opened.
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
 use crate::{Cache, CacheOptions, Client, Error, Keys, txn};
 
-/// A gate, closed until somebody opens it: also for who comes before anybody has heard of it.
+/// A barrier that starts closed and blocks waiters until a client opens it.
 ///
-/// *Guarantees.* Who waits goes on once it was open, and nobody does before. It stays open whatever becomes of the
-/// process that opened it.
+/// *Guarantees.* Waiters proceed once it has been opened, never before. It stays open even if the process that opened
+/// it exits.
 ///
-/// *Costs.* One write to open or close it. Who waits sends one read and holds one watch.
+/// *Costs.* One write to open or close. Each waiter uses one read and one watch.
 ///
-/// *Fails* so: a wait goes on over lost connections, other members and compacted history. A gate that is open for a
-/// moment only may be missed by who is cut off then. An answer that is lost is asked for again, which may open a gate
-/// again that somebody closed at the same time.
+/// *Failures.* A wait survives reconnects, failover and compaction. A disconnected waiter may miss a brief opening. A
+/// retry after a lost response may reopen a barrier that another client closed concurrently.
 #[derive(Clone, Debug)]
 pub struct Barrier {
     client: Client,
@@ -21,7 +20,7 @@ pub struct Barrier {
 }
 
 impl Client {
-    /// The key `name` is there while the gate is open.
+    /// Returns a barrier that is open while the key `name` exists.
     #[must_use]
     pub fn barrier(&self, name: impl Into<String>) -> Barrier {
         Barrier { client: self.clone(), key: name.into() }
@@ -29,28 +28,28 @@ impl Client {
 }
 
 impl Barrier {
-    /// Lets all go on who wait, and who come later.
+    /// Opens the barrier for current and future waiters.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn open(&self) -> Result<(), Error> {
         let success = vec![txn::put(self.key.clone(), "")];
         self.client.txn_again(TxnRequest { success, ..Default::default() }).await.map(drop)
     }
 
-    /// Lets nobody go on who comes from now on.
+    /// Closes the barrier for future waiters.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn close(&self) -> Result<(), Error> {
         let success = vec![txn::delete(Keys::one(self.key.clone()))];
         self.client.txn_again(TxnRequest { success, ..Default::default() }).await.map(drop)
     }
 
-    /// Waits until it is open, for as long as that takes.
+    /// Waits until the barrier is open, with no timeout.
     ///
     /// # Errors
-    /// [`Error::Refused`] if it may not be read; what any call may come to, before it waits.
+    /// [`Error::Refused`] without read permission, or any error from the initial read.
     pub async fn wait(&self) -> Result<(), Error> {
         let gate = Cache::fill(&self.client, Keys::one(self.key.clone()), CacheOptions::default()).await?;
         gate.until(|gate| (!gate.kvs.is_empty()).then_some(())).await

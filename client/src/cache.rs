@@ -1,7 +1,7 @@
-//! A near copy of a range: read without a request, followed by one watch.
+//! A local copy of a key range, kept current by one watch.
 //!
-//! What is read is the range as it was at one revision, never a mix, and never older than what was read before. How old it may be is said
-//! by nobody while the cluster is away; [`Cache::refresh`] makes sure.
+//! Each read sees the range at a single revision, never older than an earlier read unless the cluster was restored.
+//! Staleness is unbounded while the cluster is unreachable; [`Cache::refresh`] guarantees freshness.
 
 use std::{
     collections::BTreeMap,
@@ -21,14 +21,14 @@ use tokio::{
 
 use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 
-/// Between questions how far the watch is, while somebody waits for it. Members answer only a watcher that does not lag.
+/// Interval between progress requests while a caller waits for a revision. Members ignore them if the watcher lags.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
-/// Before a range is read again that could not be.
+/// Delay before retrying a failed range read.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct CacheOptions {
-    /// Keys and values together. A range that grows beyond it ends the cache with [`Error::TooLarge`].
+    /// Limit on the total size of keys and values. Exceeding it stops the cache with [`Error::TooLarge`].
     pub max_bytes: usize,
 }
 
@@ -38,7 +38,7 @@ impl Default for CacheOptions {
     }
 }
 
-/// A near copy of a range. Clones share it; with the last one it ends.
+/// A local copy of a key range. Clones share it, and it stops when the last is dropped.
 #[derive(Clone)]
 pub struct Cache {
     shared: Arc<Shared>,
@@ -50,22 +50,21 @@ struct Shared {
     keys: Keys,
     max_bytes: usize,
     copy: Sync<Copied>,
-    /// Rises with the copy's revision, and when it fails.
+    /// Signalled when the revision advances or the cache fails.
     news: watch::Sender<()>,
-    /// The highest revision that somebody waits for.
+    /// The highest revision that a caller is waiting for.
     wanted: watch::Sender<i64>,
 }
 
-/// The copy itself: changes come in, in order.
+/// The cached data. Changes are applied in order.
 #[derive(Default)]
 struct Copied {
     kvs: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
-    /// How far it is.
     revision: i64,
     /// Rises whenever a key changes, even if a restore has lowered the revision.
     changed: i64,
-    /// Why it goes no further.
+    /// The error that stopped the cache.
     failed: Option<Error>,
 }
 
@@ -92,10 +91,10 @@ impl Copied {
 }
 
 impl Cache {
-    /// Reads the range, and follows it from there on.
+    /// Reads the range and starts watching it.
     ///
     /// # Errors
-    /// [`Error::TooLarge`]; what any call may come to.
+    /// [`Error::TooLarge`], or any request error.
     pub async fn fill(client: &Client, keys: Keys, options: CacheOptions) -> Result<Self, Error> {
         let listing = client.list_within(&keys, options.max_bytes).await?;
         let mut copy = Copied::default();
@@ -127,38 +126,39 @@ impl Cache {
         locked(&self.shared.copy).kvs.get(key).cloned()
     }
 
-    /// All of it, by key. Keys and values are not copied, but shared.
+    /// Returns all entries in key order, without copying keys or values.
     #[must_use]
     pub fn list(&self) -> Listing {
         let copy = locked(&self.shared.copy);
         Listing { kvs: copy.kvs.values().cloned().collect(), revision: copy.revision }
     }
 
-    /// False when it has failed, and grows old.
+    /// Returns false once the cache has failed and stopped updating.
     pub(crate) fn follows(&self) -> bool {
         locked(&self.shared.copy).failed.is_none()
     }
 
-    /// The revision that it is a copy of.
+    /// Returns the revision of the cached data.
     #[must_use]
     pub fn revision(&self) -> i64 {
         locked(&self.shared.copy).revision
     }
 
-    /// Waits until it has seen all that was written before this was called: reads are linearizable then. Costs a read of one key.
+    /// Waits until the cache includes every earlier write, making the next read linearizable. Costs one single-key
+    /// read.
     ///
     /// # Errors
-    /// Why it goes no further; what any call may come to.
+    /// The error that stopped the cache, or any request error.
     pub async fn refresh(&self) -> Result<(), Error> {
         let present = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
         let answer = self.shared.client.range(present).await?;
         self.wait_for_revision(answer.header.unwrap_or_default().revision).await
     }
 
-    /// Waits until it is as far as a revision, such as that of one's own write.
+    /// Waits until the cache reaches `revision`, such as that of the caller's own write.
     ///
     /// # Errors
-    /// [`Error::Deadline`]; why it goes no further.
+    /// [`Error::Deadline`], or the error that stopped the cache.
     pub async fn wait_for_revision(&self, revision: i64) -> Result<(), Error> {
         let shared = &self.shared;
         let until = Instant::now() + shared.client.options().deadline;
@@ -184,11 +184,10 @@ impl Cache {
         }
     }
 
-    /// Waits until the copy is as somebody wants it: looks at it now, and whenever a key has changed. A state that lasts
-    /// for a moment only may be missed.
+    /// Calls `look` now and after each change until it returns `Some`. Brief states may be missed.
     ///
     /// # Errors
-    /// Why the cache goes no further.
+    /// The error that stopped the cache.
     pub async fn until<T>(&self, mut look: impl FnMut(&Listing) -> Option<T>) -> Result<T, Error> {
         let mut news = self.subscribe();
         loop {
@@ -199,7 +198,7 @@ impl Cache {
         }
     }
 
-    /// Tells whenever a key has changed, from now on.
+    /// Subscribes to future key changes.
     #[must_use]
     pub fn subscribe(&self) -> ChangeListener {
         let mut news = self.shared.news.subscribe();
@@ -208,7 +207,7 @@ impl Cache {
     }
 }
 
-/// Tells of changes of a [`Cache`]. Who is slow misses none, but hears of many at once.
+/// Notifies of changes to a [`Cache`]. For a slow listener, notifications are coalesced but not lost.
 pub struct ChangeListener {
     cache: Cache,
     news: watch::Receiver<()>,
@@ -216,10 +215,10 @@ pub struct ChangeListener {
 }
 
 impl ChangeListener {
-    /// Comes back when a key has changed since this did last.
+    /// Waits until a key has changed since the previous call.
     ///
     /// # Errors
-    /// Why the cache goes no further.
+    /// The error that stopped the cache.
     pub async fn next(&mut self) -> Result<(), Error> {
         loop {
             {
@@ -232,14 +231,14 @@ impl ChangeListener {
                     return Err(error.clone());
                 }
             }
-            // The sender lives as long as the cache, of which this has a clone.
+            // Cannot fail: `self.cache` keeps the sender alive.
             let _ = self.news.changed().await;
         }
     }
 }
 
 impl Shared {
-    /// Until something is wrong that waiting does not mend.
+    /// Applies changes until a permanent error occurs.
     async fn follow(&self) -> Error {
         loop {
             let mut watcher = self.client.watch(self.keys.clone(), locked(&self.copy).revision + 1).after_listing();
@@ -264,7 +263,7 @@ impl Shared {
         }
     }
 
-    /// The next changes; while somebody waits for a revision, the watch is asked how far it is.
+    /// Returns the next changes, requesting watch progress while a caller waits for a revision.
     async fn next(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
         let mut wanted = self.wanted.subscribe();
         loop {
@@ -276,13 +275,13 @@ impl Shared {
                 biased;
                 changes = watcher.next() => return changes,
                 () = tokio::time::sleep(ASK_AGAIN), if is_behind => {}
-                // The sender is this one's.
+                // Cannot fail: `self` owns the sender.
                 _ = wanted.changed() => {}
             }
         }
     }
 
-    /// It was away for longer than history is kept.
+    /// Reloads the range after the watch's revision was compacted.
     async fn read_again(&self) -> Result<(), Error> {
         loop {
             match self.client.list_within(&self.keys, self.max_bytes).await {
@@ -302,7 +301,7 @@ impl Shared {
     }
 }
 
-/// Whether another attempt would end the same.
+/// Returns whether a retry would fail the same way.
 fn is_final(error: &Error) -> bool {
     matches!(error, Error::Refused { .. } | Error::Login(_) | Error::TooLarge { .. })
 }

@@ -1,9 +1,9 @@
-//! One request, until it is answered, refused or out of time.
+//! Retries a request until it succeeds, is rejected or times out.
 //!
-//! *Invariant*: a write is done once. Every attempt carries the same idempotency key, by which Conclave remembers it; from a server that does
-//! not, a write whose connection was lost comes back as [`Error::Unknown`] instead of being sent again.
+//! *Invariants*: a write is applied at most once. All attempts carry the same idempotency key, which Conclave
+//! deduplicates. With other servers, a write whose connection is lost returns [`Error::Unknown`] and is not retried.
 //!
-//! *Bounds.* An attempt ends with the call's deadline; attempts that fail at once are [`FIRST_PAUSE`] to [`LONGEST_PAUSE`] apart.
+//! Attempts end at the call's deadline, and back off from [`FIRST_PAUSE`] to [`LONGEST_PAUSE`].
 
 use std::{error::Error as _, time::Duration};
 
@@ -28,24 +28,24 @@ use tonic_prost::ProstCodec;
 
 use crate::{Client, error::Error, line::ACQUIRE, options::Credentials};
 
-/// Between attempts of which none reached anybody, doubled each time up to the longest.
+/// Initial retry delay. Doubles up to `LONGEST_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Messages of a stream that may wait to be sent.
+/// Capacity of a stream's send queue.
 const QUEUE: usize = 64;
 
-/// Whether a request may be sent again when nobody knows what became of it.
+/// Whether a request with an unknown outcome may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It changes nothing, or the same once or twice.
+    /// The request is read-only or idempotent.
     Yes,
-    /// Only where the server remembers requests.
+    /// Only if the server deduplicates requests.
     IfRemembered,
     No,
 }
 
-/// A connection, and which of the endpoints it goes to.
+/// A connection and the index of its endpoint.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) channel: Channel,
@@ -53,7 +53,7 @@ pub(crate) struct Link {
 }
 
 impl Client {
-    /// Sends a unary request and waits for its answer, for as long as calls of this client may take.
+    /// Makes a unary call with the client's default deadline.
     pub(crate) async fn call<T, R>(&self, path: &'static str, repeat: Repeat, message: T) -> Result<R, Error>
     where
         T: Message + Clone + 'static,
@@ -148,13 +148,13 @@ impl Client {
         }
     }
 
-    /// A message with what every request carries.
+    /// Wraps a message with auth and tracing metadata.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = self.token() {
             request.metadata_mut().insert("token", token);
         }
-        // What is no text for a header belongs to no trace.
+        // Skip a trace parent that is not a valid header value.
         let parent = self.options().trace.0.as_ref().and_then(|parent| parent());
         if let Some(Ok(parent)) = parent.map(AsciiMetadataValue::try_from) {
             request.metadata_mut().insert("traceparent", parent);
@@ -162,7 +162,7 @@ impl Client {
         request
     }
 
-    /// Whether the servers know a write again that is sent twice. Asked only when one may have to be.
+    /// Returns whether the servers deduplicate writes. Queried lazily, when a write may need a retry.
     async fn remembers(&self, until: Instant) -> bool {
         if let Some(known) = self.shared.remembers.get() {
             return *known;
@@ -181,7 +181,7 @@ impl Client {
                     self.leave(&link, is_broken(&status));
                 }
                 Ok(answer) => {
-                    // Who may not ask is told so by a server that knows the question.
+                    // Even a permission error shows that the server implements the method.
                     let knows = !matches!(&answer, Err(status) if status.code() == Code::Unimplemented);
                     return *self.shared.remembers.get_or_init(|| knows);
                 }
@@ -191,7 +191,7 @@ impl Client {
         false
     }
 
-    /// Says who asks, once. A server that asks nobody is content with that.
+    /// Authenticates unless a token is cached. Succeeds if the server has authentication disabled.
     pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Error> {
         if self.token().is_some() {
             return Ok(());
@@ -224,7 +224,7 @@ impl Client {
     }
 }
 
-/// What is sent over a stream, beginning with this; more messages than wait to be sent at a time are refused by the sender.
+/// Creates a bounded request stream that starts with `first`.
 pub(crate) fn messages<T>(first: T) -> (ReceiverStream<T>, mpsc::Sender<T>) {
     let (out, queue) = mpsc::channel(QUEUE);
     out.try_send(first).expect("the queue is empty");
@@ -232,7 +232,8 @@ pub(crate) fn messages<T>(first: T) -> (ReceiverStream<T>, mpsc::Sender<T>) {
 }
 
 impl Client {
-    /// Opens a stream at whichever member answers, and knows who leads. `begin` makes what is sent, and what is kept of it.
+    /// Opens a stream on a reachable member that has a leader. `begin` creates the request stream and a value returned
+    /// with it.
     pub(crate) async fn stream<M, K, R>(
         &self,
         path: &'static str,
@@ -263,7 +264,7 @@ impl Client {
         }
     }
 
-    /// Opens a stream by this connection.
+    /// Opens a stream on `link`.
     pub(crate) async fn stream_at<M, R>(
         &self,
         link: &Link,
@@ -277,7 +278,7 @@ impl Client {
         let mut grpc = Grpc::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let mut request = self.request(messages);
-        // A member that is cut off from the others ends the stream, instead of being silent.
+        // Makes a partitioned member close the stream instead of stalling.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         Ok(grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::default()).await?.into_inner())
     }
@@ -306,20 +307,20 @@ where
     Ok(grpc.unary(request, PathAndQuery::from_static(path), codec).await?.into_inner())
 }
 
-/// Whether writes shall be sent again whoever serves: never, but as the mutant `WriteSentAgain`.
+/// Returns whether the `WriteSentAgain` mutant is active, which retries writes on any server.
 fn is_mutant() -> bool {
     cfg!(feature = "mutants") && std::env::var_os("CONCLAVE_MUTANT").is_some_and(|name| name == "WriteSentAgain")
 }
 
-/// What is to be done after an answer that is none.
+/// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Refused,
-    /// The token ran out, or the rights changed.
+    /// The token expired or permissions changed.
     Stranger,
-    /// It was not done, and another member may do it.
+    /// The request was not applied and can be retried on another member.
     NotDone,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Lost,
 }
 
@@ -335,12 +336,12 @@ pub(crate) fn judge(status: &Status) -> Fate {
     }
 }
 
-/// Whether the connection ended rather than the server answering.
+/// Returns whether the status is a transport failure rather than a server response.
 pub(crate) fn is_broken(status: &Status) -> bool {
     status.source().is_some() && status.code() != Code::OutOfRange
 }
 
-/// Whether the request never left, as there was nobody to send it to.
+/// Returns whether the request was never sent because connecting failed.
 fn has_no_connection(status: &Status) -> bool {
     let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
     causes.any(|cause| cause.is::<tonic::ConnectError>())
@@ -362,7 +363,7 @@ mod tests {
     use super::*;
     use crate::{Options, txn};
 
-    /// What a server of HTTP/2 begins with.
+    /// The HTTP/2 server preface.
     const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
     #[test]
@@ -378,7 +379,7 @@ mod tests {
         }
     }
 
-    /// On etcd the others come back as [`Error::Unknown`]: after each restart of a server, if this were one of them.
+    /// Otherwise, writes to etcd would return [`Error::Unknown`] after each server restart.
     #[test]
     fn a_write_that_never_left_is_sent_again() {
         let refused = tonic::ConnectError("connection refused".into());
@@ -388,14 +389,14 @@ mod tests {
         assert_eq!(judge(&Status::unavailable("etcdserver: request timed out")), Fate::Lost);
     }
 
-    /// jetcd sent transactions again that etcd had done.
+    /// Guards against a bug seen in jetcd, which retried transactions that etcd had applied.
     #[tokio::test]
     async fn a_write_that_may_have_been_done_is_not_sent_again() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
         let times = Arc::new(AtomicUsize::new(0));
         let asked = Arc::clone(&times);
-        // Takes a write, and dies before it answers.
+        // Receives a write and disconnects without responding.
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut heard = BytesMut::new();

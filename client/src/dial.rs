@@ -23,17 +23,17 @@ use tonic::{
 
 use crate::endpoint::{Address, Encryption, Endpoint};
 
-/// Large answers must not wait for window updates: a range of a million keys moves as fast as the link.
+/// Large enough that big responses do not stall on window updates.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
 
 /// How connections are made.
 #[derive(Clone, Debug)]
 pub struct TransportOptions {
-    /// What is trusted, and shown; for endpoints that want encryption.
+    /// Trusted CAs and client certificate, for TLS endpoints.
     pub tls: Option<Arc<ClientConfig>>,
     pub dial_timeout: Duration,
-    /// Interval of pings, and how long an answer may take.
+    /// Ping interval and timeout.
     pub keepalive: (Duration, Duration),
 }
 
@@ -42,17 +42,17 @@ impl Default for TransportOptions {
         Self {
             tls: None,
             dial_timeout: Duration::from_secs(2),
-            // gRPC servers take more frequent pings for an attack.
+            // gRPC servers treat more frequent pings as abuse.
             keepalive: (Duration::from_secs(10), Duration::from_secs(3)),
         }
     }
 }
 
 impl TransportOptions {
-    /// Connects.
+    /// Connects to `target`.
     ///
     /// # Errors
-    /// Why not, in words.
+    /// Returns a description of the failure.
     pub async fn dial(&self, target: &Endpoint) -> Result<Channel, String> {
         let (endpoint, connector) = self.plan(target)?;
         match tokio::time::timeout(self.dial_timeout, endpoint.connect_with_connector(connector)).await {
@@ -62,10 +62,10 @@ impl TransportOptions {
         }
     }
 
-    /// A channel that connects when it is used, and again after it broke.
+    /// Returns a channel that connects on first use and reconnects after failures.
     ///
     /// # Errors
-    /// If it never could.
+    /// Fails if the address is invalid, or TLS is required but not configured.
     pub fn lazily(&self, target: &Endpoint) -> Result<Channel, String> {
         let (endpoint, connector) = self.plan(target)?;
         Ok(endpoint.connect_timeout(self.dial_timeout).connect_with_connector_lazy(connector))
@@ -82,7 +82,7 @@ impl TransportOptions {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let origin: Uri =
             format!("{scheme}://{}", target.authority()).parse().map_err(|_| "it is no address".to_owned())?;
-        // The connector does TLS itself, so the transport underneath is told of none.
+        // The connector handles TLS, so the transport uses plain `http`.
         let endpoint = transport::Endpoint::from_shared(format!("http://{}", target.authority()))
             .map_err(|error| error.to_string())?
             .origin(origin)
@@ -94,7 +94,7 @@ impl TransportOptions {
     }
 }
 
-/// The reason at the bottom, where people look for it.
+/// Describes the root cause of an error.
 fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut at = error;
     while let Some(source) = at.source() {

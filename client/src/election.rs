@@ -1,4 +1,4 @@
-//! Elections: one leads, and everybody can read who.
+//! Leader election.
 
 use std::future::Future;
 
@@ -15,14 +15,14 @@ use crate::{
     lock::Mutex,
 };
 
-/// Candidates for one office. etcd's clients that campaign for the same name stand in the same line.
+/// A leader election. etcd clients that campaign under the same name share its queue.
 #[derive(Clone)]
 pub struct Election {
     session: Session,
     name: String,
 }
 
-/// Who leads. Dropped, the office goes to the next.
+/// Leadership of an election. Dropping it passes leadership to the next candidate.
 #[must_use = "the office is given up when this is dropped"]
 pub struct Leader {
     guard: Guard,
@@ -33,16 +33,16 @@ impl Election {
         Self { session: session.clone(), name }
     }
 
-    /// Waits until it is elected. `value` is what others read: an address, as a rule.
+    /// Waits until elected. `value`, typically an address, is published to observers.
     ///
     /// # Errors
-    /// As [`Mutex::lock`].
+    /// Same as [`Mutex::lock`].
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leader, Error> {
         let guard = Mutex::new(&self.session, self.name.clone()).lock_with(value.into()).await?;
         Ok(Leader { guard })
     }
 
-    /// Each leader and what it proclaims, from the present one on.
+    /// Follows the values of the current and future leaders.
     #[must_use]
     pub fn observe(&self) -> Observer {
         self.session.client().observe(&self.name)
@@ -75,24 +75,24 @@ impl Client {
 }
 
 impl Leader {
-    /// The office as a lock: its fencing token, and until when it is protected.
+    /// Returns the underlying lock guard, with its fencing token and protection deadline.
     pub fn guard(&self) -> &Guard {
         &self.guard
     }
 
-    /// Says something else to who observes.
+    /// Publishes a new value to observers.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if somebody else leads, or will.
+    /// [`Error::SessionLost`] if leadership was lost.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         let (key, lease) = (self.guard.key().clone(), self.guard.session().id());
         self.guard.put_whole(PutRequest { key, value: value.into(), lease, ..Default::default() }).await.map(drop)
     }
 
-    /// Runs the work of a leader, and stops it (at its next await) before somebody else can lead.
+    /// Runs `work`, cancelling it (at its next await) before another candidate can become leader.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if it was stopped.
+    /// [`Error::SessionLost`] if the work was cancelled.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         tokio::select! {
             biased;
@@ -101,16 +101,16 @@ impl Leader {
         }
     }
 
-    /// Gives up the office.
+    /// Gives up leadership.
     ///
     /// # Errors
-    /// As [`Guard::release`].
+    /// Same as [`Guard::release`].
     pub async fn resign(self) -> Result<(), Error> {
         self.guard.release().await
     }
 }
 
-/// Follows who leads.
+/// Follows an election's leader.
 pub struct Observer {
     client: Client,
     name: String,
@@ -120,17 +120,17 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// What the leader says: at once if there is one, and then each time that it changes. Never an older state after a newer one.
+    /// Returns the current leader's value, then each change. Never returns an older state after a newer one.
     ///
     /// # Errors
-    /// What any call may come to. It may be asked again.
+    /// Fails if the request fails. The observer remains usable.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
         loop {
             let answers = match &mut self.answers {
                 Some(answers) => answers,
                 None => {
                     let request = LeaderRequest { name: Bytes::from(self.name.clone()) };
-                    // etcd says nothing before somebody leads, and answers nobody who may still ask for more.
+                    // etcd responds only once there is a leader and the request stream is closed.
                     let begin = || (tokio_stream::once(request.clone()), ());
                     match self.client.stream("/v3electionpb.Election/Observe", begin).await {
                         Ok((answers, (), _)) => self.answers.insert(answers),
@@ -142,7 +142,7 @@ impl Observer {
             match answers.message().await {
                 Ok(Some(answer)) => {
                     let Some(kv) = answer.kv else { continue };
-                    // Another member may not have come so far yet.
+                    // After a reconnect, the new member may lag.
                     if (kv.create_revision, kv.mod_revision) > self.seen {
                         self.seen = (kv.create_revision, kv.mod_revision);
                         return Ok(kv.value);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 /// One endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// As it was given; answers are shown under it.
+    /// The original text, used for display.
     pub text: String,
     pub place: Address,
     pub tls: Encryption,
@@ -17,18 +17,20 @@ pub enum Address {
     Unix(PathBuf),
 }
 
-/// What its scheme says about TLS.
+/// Whether an endpoint's scheme requires TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
     Always,
     Never,
-    /// If flags name certificates.
+    /// Use TLS if certificates are configured.
     IfConfigured,
 }
 
 impl Endpoint {
+    /// Parses an endpoint.
+    ///
     /// # Errors
-    /// If there is no place that it names.
+    /// Fails if the scheme is unknown or the port is missing or invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let unix = [("unixs://", Encryption::Always), ("unix://", Encryption::IfConfigured)]
             .into_iter()
@@ -53,7 +55,7 @@ impl Endpoint {
         Ok(Self { text: text.to_owned(), place: Address::Tcp { host: host.to_owned(), port }, tls })
     }
 
-    /// What the server is called in requests.
+    /// Returns the HTTP authority for requests.
     #[must_use]
     pub fn authority(&self) -> String {
         match &self.place {
@@ -63,7 +65,7 @@ impl Endpoint {
         }
     }
 
-    /// The name that its certificate must have.
+    /// Returns the name that the server's certificate must match.
     #[must_use]
     pub fn server_name(&self) -> String {
         match &self.place {

@@ -1,11 +1,11 @@
-//! What can come of a call that did not do what was asked.
+//! The client's error type.
 
 use std::{fmt::Display, time::Duration};
 
 use conclave_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
-/// Why there is no answer, or not the one that was hoped for. Its text says what to do where that is known.
+/// An error from a request or recipe. Its message suggests a remedy where possible.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -15,15 +15,15 @@ pub enum Error {
     BadEndpoint(String),
     #[error("no member could be reached in time; last tried {endpoint}: {why}")]
     Unreachable { endpoint: String, why: String },
-    /// Nothing was changed, or nobody knows; a write that ends so was sent, and may still be done.
+    /// A write that times out may still be applied.
     #[error("the request timed out")]
     Deadline,
-    /// The connection was lost after a write was sent to a server that does not remember requests.
+    /// The connection was lost after a write was sent to a server that does not deduplicate requests.
     #[error("the write may or may not have been applied: {0}")]
     Unknown(String),
     #[error("authentication failed: {0}")]
     Login(String),
-    /// The server's own answer.
+    /// The server rejected the request.
     #[error("{text}")]
     Refused { code: Code, text: String },
     #[error("the session ended or its lock was lost; open a new session")]
@@ -37,10 +37,10 @@ pub enum Error {
     /// Nothing was written.
     #[error("another client changed the value; read it again and retry")]
     Conflict,
-    /// A configuration that stands, and that this instance does not take.
+    /// This instance rejected a stored configuration.
     #[error("the configuration of revision {revision} was rejected: {why}")]
     Rejected { revision: i64, why: String },
-    /// A configuration that was to be written.
+    /// A configuration failed validation before being written.
     #[error("the configuration is invalid and was not written: {0}")]
     Invalid(String),
     #[error("there is no such version: it was never written, or is not kept any more")]
@@ -50,13 +50,13 @@ pub enum Error {
     BadArgument(String),
     #[error("there is no {0}")]
     NoSuch(String),
-    /// It is left as it is.
+    /// A key has an unexpected format. It is left unchanged.
     #[error("the key {key:?} does not have the format of this recipe ({why}); choose another name or repair the key")]
     Foreign { key: String, why: String },
     /// Nothing was added.
     #[error("it is full: the limit is {most} items; finish or discard some first")]
     Full { most: u32 },
-    /// A job, a shard or a partition.
+    /// Ownership of a job, shard or partition was lost.
     #[error("another worker may have taken over; stop this work")]
     Fenced,
     /// Nothing was written.
@@ -66,7 +66,7 @@ pub enum Error {
     Trimmed { partition: u32, first: u64 },
     #[error("rate limit exceeded; try again in {retry_in:?}")]
     Limited { retry_in: Duration },
-    /// A transaction or a saga. It stays in the log, and each recovery tries again.
+    /// A transaction or saga cannot finish. It stays in the log, and each recovery retries it.
     #[error("{id} is blocked: {why}")]
     Blocked { id: String, why: String },
     /// After [`time_out`](crate::commit::time_out) in a partition, or if a participant lost its data. It stays in the log.
@@ -75,7 +75,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether it says only that the cluster was away or busy, so that it is worth going on. A write that ends so may have been done.
+    /// Returns whether the cluster was only unreachable or busy, so a retry may succeed. A failed write may have been
+    /// applied.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Deadline | Self::Unknown(_) | Self::Contended)

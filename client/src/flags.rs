@@ -1,4 +1,4 @@
-//! Features that are turned on for some users, then for more.
+//! Feature flags with gradual rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,20 @@ use crate::{
     store::{Attempts, Store},
 };
 
-/// Who has a feature. A field that this version does not know is refused, and what stood before stays.
+/// A feature's rollout rule. A rule with unknown fields is rejected, and the previous flags stay in effect.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Flag {
-    /// How many of 100 subjects. Who has it at 10 has it at 20.
+    /// Percentage of subjects enabled. A subject enabled at 10 is enabled at 20.
     pub percent: f64,
-    /// The way there.
+    /// A gradual change towards `percent`.
     pub ramp: Option<Ramp>,
-    /// Subjects that have it, and have it not, whatever the share is. `never` counts more.
+    /// Subjects enabled regardless of the percentage. `never` takes precedence.
     pub always: BTreeSet<String>,
     pub never: BTreeSet<String>,
 }
 
-/// The share changes evenly between two times, in milliseconds since 1970 by the clock of who asks.
+/// A linear change of percentage between two times, in Unix milliseconds on the reader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Ramp {
     pub from_percent: f64,
@@ -41,13 +41,13 @@ impl Flag {
     }
 
     fn is_on(&self, name: &str, subject: &str, time_ms: u64) -> bool {
-        // By the flag's name too, or the same subjects would be the first with all of them.
+        // Hash the flag name too, so that the same subjects are not first for every flag.
         let place = 100.0 * fraction(xxh64(subject.as_bytes(), xxh64(name.as_bytes(), 0)));
         !self.never.contains(subject) && (self.always.contains(subject) || place <= self.percent_at(time_ms))
     }
 }
 
-/// The flags of a service: a [`Config`], with its costs, its history and its way to fail.
+/// A service's feature flags. Stored as a [`Config`], with the same costs, history and failure modes.
 #[derive(Clone)]
 pub struct Flags {
     client: Client,
@@ -55,8 +55,10 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// Reads the flags and starts watching them.
+    ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn open(client: &Client, name: &str) -> Result<Self, Error> {
         let options = ConfigOptions::new(BTreeMap::<String, Flag>::new()).check(|flags| {
             let mut shares = flags.values().flat_map(|flag| [flag.percent, flag.percent_at(0)]);
@@ -67,16 +69,16 @@ impl Flags {
         Ok(Self { client: client.clone(), config: Config::open(client, name, options).await? })
     }
 
-    /// Without a request, and the same in each process. A flag that nobody has set is off.
+    /// Evaluates a flag from memory, with the same result in every process. Unknown flags are off.
     #[must_use]
     pub fn is_on(&self, flag: &str, subject: &str) -> bool {
         self.config.current().value.get(flag).is_some_and(|found| found.is_on(flag, subject, self.client.wall_ms()))
     }
 
-    /// Sets one, or removes it; the others stay.
+    /// Sets or removes one flag.
     ///
     /// # Errors
-    /// [`Error::Invalid`]; [`Error::Contended`]; what any call may come to.
+    /// [`Error::Invalid`], [`Error::Contended`], or any request error.
     pub async fn set(&self, name: &str, flag: Option<Flag>) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         loop {
@@ -91,7 +93,7 @@ impl Flags {
         }
     }
 
-    /// For all of them, their changes and former versions.
+    /// Returns the underlying configuration, to list flags, watch changes or read history.
     #[must_use]
     pub fn config(&self) -> &Config<BTreeMap<String, Flag>> {
         &self.config

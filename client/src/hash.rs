@@ -1,6 +1,5 @@
-//! Numbers that are the same in every process, on every machine, for ever: clients that never heard of each other agree
-//! on who has a key. Nothing here may change; `balance/tests/hashing.rs` holds it to values of the reference
-//! implementation.
+//! Stable hashing, so that independent clients on any machine agree on a key's owner. Results must never change;
+//! `balance/tests/hashing.rs` checks them against the reference implementation.
 
 const PRIME_1: u64 = 0x9E37_79B1_85EB_CA87;
 const PRIME_2: u64 = 0xC2B2_AE3D_27D4_EB4F;
@@ -8,10 +7,10 @@ const PRIME_3: u64 = 0x1656_67B1_9E37_79F9;
 const PRIME_4: u64 = 0x85EB_CA77_C2B2_AE63;
 const PRIME_5: u64 = 0x27D4_EB2F_1656_67C5;
 
-/// XXH64 of Yann Collet's specification of xxHash, version 0.1.1.
+/// Computes XXH64, per version 0.1.1 of Yann Collet's xxHash specification.
 ///
-/// It is fast and spreads well, but is no secret: who chooses keys can choose them so that all go to one instance. Against
-/// that only a bound on load helps.
+/// The hash is not cryptographic: an attacker can choose keys that all map to one instance. Only a load bound protects
+/// against that.
 pub(crate) fn xxh64(bytes: &[u8], seed: u64) -> u64 {
     let (stripes, rest) = bytes.as_chunks::<32>();
     let begun = if stripes.is_empty() { seed.wrapping_add(PRIME_5) } else { lanes(stripes, seed) };
@@ -35,7 +34,7 @@ pub(crate) fn xxh64(bytes: &[u8], seed: u64) -> u64 {
     hash ^ (hash >> 32)
 }
 
-/// Four lanes of eight bytes run beside each other through what is 32 bytes long and more.
+/// Processes 32-byte stripes in four 8-byte lanes.
 fn lanes(stripes: &[[u8; 32]], seed: u64) -> u64 {
     let first = seed.wrapping_add(PRIME_1).wrapping_add(PRIME_2);
     let mut lanes = [first, seed.wrapping_add(PRIME_2), seed, seed.wrapping_sub(PRIME_1)];
@@ -53,7 +52,7 @@ fn round(lane: u64, word: u64) -> u64 {
     lane.wrapping_add(word.wrapping_mul(PRIME_2)).rotate_left(31).wrapping_mul(PRIME_1)
 }
 
-/// A hash as a number between 0 and 1, and never either: its upper 52 bits and a half, which a float holds exactly.
+/// Maps a hash to the open interval (0, 1), using its upper 52 bits plus one half, which is exact in an `f64`.
 pub(crate) fn fraction(hash: u64) -> f64 {
     ((hash >> 12) as f64 + 0.5) / (1u64 << 52) as f64
 }

@@ -1,4 +1,4 @@
-//! Keys and values: the short ways, and the whole requests of etcd's API for the rest.
+//! Key-value operations: convenience methods and raw etcd requests.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -11,10 +11,10 @@ use conclave_proto::{
 
 use crate::{Client, Error, Session, call::Repeat, store::until_lost};
 
-/// Keys that a listing asks for at once.
+/// Keys per page of a listing.
 const PAGE: i64 = 1_000;
 
-/// Which keys are meant.
+/// A key or key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     pub(crate) key: Bytes,
@@ -27,7 +27,7 @@ impl Keys {
         Self { key: key.into(), end: Bytes::new() }
     }
 
-    /// All that begin so; with an empty prefix all there are.
+    /// Selects all keys with `prefix`. An empty prefix selects every key.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         const REST: &[u8] = &[0];
         let key: Bytes = prefix.into();
@@ -38,7 +38,7 @@ impl Keys {
         Self { key: if key.is_empty() { Bytes::from_static(REST) } else { key }, end }
     }
 
-    /// From the first one up to the last, which is not among them.
+    /// Selects keys from `first` (inclusive) to `last` (exclusive).
     pub fn between(first: impl Into<Bytes>, last: impl Into<Bytes>) -> Self {
         Self { key: first.into(), end: last.into() }
     }
@@ -60,24 +60,24 @@ pub struct Listing {
 }
 
 impl Client {
-    /// A key as it is now: whatever was written before this was called is seen.
+    /// Reads a key. The read is linearizable.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
         let answer = self.range(RangeRequest { key: key.into(), ..Default::default() }).await?;
         Ok(answer.kvs.into_iter().next())
     }
 
-    /// All of a range as it is now, by key. One request for each 1,000 keys.
+    /// Reads a range in key order, with one request per 1,000 keys.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if it takes longer than history is kept; what any call may come to.
+    /// [`Error::Compacted`] if the revision is compacted during the listing, or any request error.
     pub async fn list(&self, keys: &Keys) -> Result<Listing, Error> {
         self.list_within(keys, usize::MAX).await
     }
 
-    /// The same, unless it is more than so many bytes.
+    /// Like `list`, but fails if the result exceeds `max_bytes`.
     pub(crate) async fn list_within(&self, keys: &Keys, max_bytes: usize) -> Result<Listing, Error> {
         let mut listing = Listing::default();
         let mut bytes = 0;
@@ -99,18 +99,18 @@ impl Client {
         }
     }
 
-    /// Writes a key; the revision at which it was done.
+    /// Writes a key and returns the revision.
     ///
     /// # Errors
-    /// [`Error::Unknown`] from a server that does not remember requests; what any call may come to.
+    /// [`Error::Unknown`] if a response is lost and the server does not deduplicate requests, or any request error.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
         self.put_whole(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
     }
 
-    /// Writes a key that goes when the session ends.
+    /// Writes a key that is deleted when the session ends.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; as [`Client::put`].
+    /// [`Error::SessionLost`]; otherwise the same as [`Client::put`].
     pub async fn put_in(
         &self,
         session: &Session,
@@ -126,10 +126,10 @@ impl Client {
         Ok(answer.header.unwrap_or_default().revision)
     }
 
-    /// Deletes; how many keys there were.
+    /// Deletes keys and returns how many were deleted.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub async fn delete(&self, keys: &Keys) -> Result<i64, Error> {
         let request = DeleteRangeRequest { key: keys.key.clone(), range_end: keys.end.clone(), ..Default::default() };
         let answer: DeleteRangeResponse =
@@ -142,18 +142,18 @@ impl Client {
         until_lost(self, key.into(), |kv| kv.create_revision == create_revision).await;
     }
 
-    /// Any read that etcd's API knows.
+    /// Sends a raw range request.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if it asks for a revision that is forgotten; what any call may come to.
+    /// [`Error::Compacted`] if the requested revision was compacted, or any request error.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
         self.call("/etcdserverpb.KV/Range", Repeat::Yes, request).await
     }
 
-    /// Does several things as one, on conditions.
+    /// Executes a conditional transaction atomically.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         self.call("/etcdserverpb.KV/Txn", Repeat::IfRemembered, request).await
     }

@@ -1,19 +1,18 @@
-//! Counting down to zero, once.
+//! A single-use countdown latch.
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
 use crate::{Cache, CacheOptions, Client, Error, Keys, Listing, txn};
 
-/// Opens when as many parts of a work are done as it has, and stays open.
+/// A latch that opens, and stays open, once all parts of a task are done.
 ///
-/// *Guarantees.* A part counts once, however often it is said to be done: who begins again after a crash says so again.
-/// What was counted stays, whatever becomes of who counted.
+/// *Guarantees.* Each part counts once, so it is safe to report it again after a crash. Counts outlive the reporting
+/// process.
 ///
-/// *Costs.* One write for each part. Who waits sends one read and holds one watch, which tells of each part.
+/// *Costs.* One write per part. Each waiter uses one read and one watch, with one event per part.
 ///
-/// *Fails* so: an answer that is lost is asked for again, and nothing is counted twice. A wait goes on over lost
-/// connections, other members and compacted history. If somebody deletes keys below its name, those parts are to be
-/// done.
+/// *Failures.* Requests with lost responses are retried without double counting. A wait survives reconnects, failover
+/// and compaction. Deleting a part's key marks it as not done.
 #[derive(Clone, Debug)]
 pub struct Latch {
     client: Client,
@@ -22,8 +21,8 @@ pub struct Latch {
 }
 
 impl Client {
-    /// Each part that is done is a key below `name/`. All who use it must say the same number of parts. To use the name
-    /// once more, delete those keys.
+    /// Returns a latch that stores one key under `name/` per finished part. All users must pass the same `parts`.
+    /// Delete the keys to reuse the name.
     #[must_use]
     pub fn latch(&self, name: impl Into<String>, parts: usize) -> Latch {
         Latch { client: self.clone(), name: name.into(), parts }
@@ -31,20 +30,20 @@ impl Client {
 }
 
 impl Latch {
-    /// Says that a part is done; how many are left.
+    /// Marks a part as done and returns how many remain.
     ///
     /// # Errors
-    /// What any call may come to. It may be said again.
+    /// Fails if the request fails. Retrying is safe.
     pub async fn count_down(&self, part: &str) -> Result<usize, Error> {
         let success = vec![txn::put(format!("{}/{part}", self.name), ""), txn::count(self.keys())];
         let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
         Ok(self.parts.saturating_sub(txn::counted(&answer)))
     }
 
-    /// Waits until no part is left, for as long as that takes.
+    /// Waits until all parts are done, with no timeout.
     ///
     /// # Errors
-    /// [`Error::Refused`] if it may not be read; what any call may come to, before it waits.
+    /// [`Error::Refused`] without read permission, or any error from the initial read.
     pub async fn wait(&self) -> Result<(), Error> {
         let done = Cache::fill(&self.client, self.keys(), CacheOptions::default()).await?;
         done.until(|done: &Listing| (done.kvs.len() >= self.parts).then_some(())).await

@@ -131,7 +131,7 @@ pub use watch::{Changes, Watcher};
 
 use call::Link;
 
-/// A cluster, reached by one member at a time. Clones share connections.
+/// A cluster client that uses one member at a time. Clones share connections.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -144,9 +144,9 @@ pub(crate) struct Shared {
     /// The endpoint in use.
     at: AtomicUsize,
     token: Sync<Option<AsciiMetadataValue>>,
-    /// Whether the servers remember writes.
+    /// Whether the servers deduplicate writes.
     pub(crate) remembers: std::sync::OnceLock<bool>,
-    /// One connection is made at a time: when a member goes, all calls want another at once.
+    /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
 }
 
@@ -219,7 +219,7 @@ impl Client {
             if tokio::time::timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(last.unwrap_or(Error::Deadline));
             }
-            // So much later than the link is back it is noticed: half of the time that it was gone.
+            // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
             pause = (pause * 3 / 2).min(call::LONGEST_PAUSE);
         }
     }
@@ -253,7 +253,7 @@ impl Client {
         let _ = self.shared.at.compare_exchange(link.at, next, Relaxed, Relaxed);
     }
 
-    /// The next call goes to another member; if `broken`, this connection is used no more.
+    /// Switches to the next member, and drops the connection if it is `broken`.
     pub(crate) fn leave(&self, link: &Link, broken: bool) {
         if broken {
             *locked(&self.shared.channels[link.at]) = None;
@@ -261,7 +261,7 @@ impl Client {
         self.move_on(link.at);
     }
 
-    /// Of many calls that want away from the same member one moves all.
+    /// Advances past endpoint `from` once, even if many calls fail on it concurrently.
     fn move_on(&self, from: usize) {
         let next = (from + 1) % self.shared.endpoints.len();
         let _ = self.shared.at.compare_exchange(from, next, Relaxed, Relaxed);

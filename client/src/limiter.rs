@@ -1,4 +1,4 @@
-//! One rate for any number of processes.
+//! A rate limit shared between processes.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::{
 };
 
 const RECIPE: &str = "rate-limiter";
-/// When all that was given so far is paid for, in nanoseconds since 1970.
+/// Key for the time at which all granted permits are replenished, in Unix nanoseconds.
 const PAID: &str = "paid";
 
-/// `permits` in each `per_ms`, of which `burst` may be had at once after a rest.
+/// A rate of `permits` per `per_ms`, allowing `burst` permits at once after an idle period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rate {
     pub permits: u32,
@@ -28,7 +28,7 @@ impl Rate {
             .map(|()| self)
     }
 
-    /// Until when all is paid for with these, or how many milliseconds they come too early.
+    /// Returns the new `paid_ns` after taking `permits`, or the milliseconds to wait.
     fn take(self, permits: u32, paid_ns: u128, now_ms: u64) -> Result<u128, u64> {
         let (each_ns, now_ns) =
             ((u128::from(self.per_ms) * 1_000_000).div_ceil(self.permits.into()), u128::from(now_ms) * 1_000_000);
@@ -42,8 +42,9 @@ impl Rate {
 
 /// A token bucket in one key (the generic cell rate algorithm of ITU-T I.371).
 ///
-/// In any time T no more than `burst` + rate × (T + S) permits are given, where S is how far the clocks of its users are apart. Each
-/// taking costs a read and a write, a refusal a read: at a high rate take many at a time. Waiters have no order.
+/// Grants at most `burst` + rate × (T + S) permits in any period T, where S is the clock skew between clients. An
+/// acquisition costs a read and a write, and a rejection one read, so acquire in batches at high rates. Waiters are
+/// unordered.
 #[derive(Clone)]
 pub struct RateLimiter {
     home: Home,
@@ -51,25 +52,30 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Makes it, or gives it this rate for those who open it afterwards.
+    /// Creates the limiter, or changes its rate for clients that open it later.
     ///
     /// # Errors
-    /// [`Error::BadArgument`]; [`Error::Foreign`].
+    /// [`Error::BadArgument`] or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, rate: Rate) -> Result<Self, Error> {
         let home = Home::new(store, name);
         home.declare(RECIPE, json!(rate.checked()?), None).await?;
         Ok(Self { home, rate })
     }
 
+    /// Opens an existing limiter.
+    ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let home = Home::new(store, name);
         Ok(Self { rate: home.settings::<Rate>(RECIPE).await?.checked()?, home })
     }
 
+    /// Acquires permits without waiting.
+    ///
     /// # Errors
-    /// [`Error::Limited`]; [`Error::BadArgument`] for more than the burst. After any other the permits may be used up.
+    /// [`Error::Limited`], or [`Error::BadArgument`] if `permits` exceeds the burst. After any other error, the permits
+    /// may have been consumed.
     pub async fn try_acquire(&self, permits: u32) -> Result<(), Error> {
         require(permits <= self.rate.burst, "more permits than the burst are never given")?;
         let mut attempts = Attempts::default();
@@ -84,10 +90,10 @@ impl RateLimiter {
         }
     }
 
-    /// Waits for them.
+    /// Acquires permits, waiting until they are available.
     ///
     /// # Errors
-    /// As [`RateLimiter::try_acquire`], but never [`Error::Limited`].
+    /// Same as [`RateLimiter::try_acquire`], except for [`Error::Limited`].
     pub async fn acquire(&self, permits: u32) -> Result<(), Error> {
         loop {
             match self.try_acquire(permits).await {

@@ -1,7 +1,8 @@
-//! A place in the line of a lock: given by Conclave, which wakes one waiter at a time, or taken by the means of any etcd.
+//! Joins and leaves a lock's wait queue, through Conclave's lock service (which wakes one waiter at a time) or plain
+//! etcd requests.
 //!
-//! Both stand in the same line, with the keys `NAME/SESSION/PLACE[/shared]`, in the order in which they were made; so do the locks of
-//! etcd's own clients.
+//! Both use the waiter keys `NAME/SESSION/PLACE[/shared]`, ordered by creation, and share the queue with etcd's own
+//! lock clients.
 
 use std::time::Duration;
 
@@ -21,30 +22,30 @@ use tokio::{sync::oneshot, time::Instant};
 use crate::{Error, Keys, Session, call::Repeat, txn};
 
 pub(crate) const ACQUIRE: &str = "/conclave.v1.Lock/Acquire";
-/// Who waits for somebody else has no deadline but its session's end.
+/// Waiting for a lock ends with the session, not at a deadline.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
-/// Ends the key of a place that others may share.
+/// Suffix of a reader's key.
 const SHARED: &[u8] = b"/shared";
 
-/// With whom a lock may be held.
+/// How a lock is shared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Share {
-    /// So many hold it at most.
+    /// At most this many holders.
     With(u32),
-    /// All who came since the last one that shares with nobody.
+    /// All readers queued since the last exclusive waiter.
     Readers,
 }
 
-/// What is asked for.
+/// A lock request.
 pub(crate) struct Wish<'a> {
     pub(crate) name: &'a str,
-    /// Of this session only; asked again under the same number it is the same place.
+    /// Waiter ID within the session. A retry with the same ID refers to the same key.
     pub(crate) place: u64,
     pub(crate) share: Share,
-    /// Not to wait.
+    /// Fail instead of waiting.
     pub(crate) now: bool,
     pub(crate) value: Bytes,
-    /// Places of this session that are given back first.
+    /// Waiter keys of this session to release first.
     pub(crate) left: Vec<ReleaseRequest>,
 }
 
@@ -75,7 +76,7 @@ pub(crate) async fn enter(session: &Session, wish: Wish<'_>, retried: &mut bool)
     Ok(answer.token)
 }
 
-/// Gives a place back; false if it was not there any more.
+/// Releases a waiter key. Returns false if it was already gone.
 pub(crate) async fn leave(session: &Session, left: ReleaseRequest) -> Result<bool, Error> {
     let client = session.client();
     if !session.is_plain() {
@@ -90,13 +91,13 @@ pub(crate) async fn leave(session: &Session, left: ReleaseRequest) -> Result<boo
     let result = if token == 0 { CompareResult::Greater } else { CompareResult::Equal };
     let compare = vec![txn::created(&key, result, token)];
     let release = TxnRequest { compare, success: vec![txn::delete(Keys::one(key))], failure: Vec::new() };
-    // Twice is as good as once: the place is never made again.
+    // Safe to retry: the key is never reused.
     Ok(client.txn_again(release).await?.succeeded)
 }
 
-/// As etcd's `concurrency` package does it: each waits for the one before it.
+/// Acquires the lock like etcd's `concurrency` package: each waiter watches its predecessor.
 async fn plainly(session: &Session, wish: Wish<'_>, retried: &mut bool) -> Result<i64, Error> {
-    // Who has just dropped a guard gives that back first.
+    // Let a guard that was just dropped release its key first.
     tokio::task::yield_now().await;
     let (client, key) = (session.client(), wish.key(session));
     let put = PutRequest { key: key.clone(), value: wish.value.clone(), lease: session.id(), ..Default::default() };
@@ -105,7 +106,7 @@ async fn plainly(session: &Session, wish: Wish<'_>, retried: &mut bool) -> Resul
         success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
         failure: vec![txn::read(Keys::one(key.clone()))],
     };
-    // Who gives up in the middle of this must not leave a place behind that nobody knows of.
+    // Use a task, so that cancellation cannot orphan the key.
     let (tell, told) = oneshot::channel();
     let (of, place) = (session.clone(), key.clone());
     tokio::spawn(async move {
@@ -131,7 +132,7 @@ async fn plainly(session: &Session, wish: Wish<'_>, retried: &mut bool) -> Resul
     }
 }
 
-/// The places that are older than one, the oldest first, and the revision at which that is so.
+/// Returns the waiter keys older than `token`, oldest first, and the revision of the read.
 async fn before(session: &Session, name: &str, token: i64) -> Result<(Vec<Bytes>, i64), Error> {
     let Keys { key, end } = Keys::prefix(format!("{name}/"));
     let request = RangeRequest {
@@ -150,7 +151,7 @@ async fn before(session: &Session, name: &str, token: i64) -> Result<(Vec<Bytes>
     Ok((keys, answer.header.unwrap_or_default().revision))
 }
 
-/// The keys of which one must go before it can be one's turn.
+/// Returns the keys to watch for a deletion, or `None` if the lock is available.
 fn blocking(before: &[Bytes], share: Share, name: &str) -> Option<Keys> {
     match share {
         Share::Readers => before.iter().rfind(|key| !key.ends_with(SHARED)).cloned().map(Keys::one),

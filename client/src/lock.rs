@@ -1,4 +1,4 @@
-//! Locks: one holder, or as many as there may be, in the order in which they came.
+//! Exclusive and shared locks, granted in arrival order.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -15,14 +15,14 @@ use crate::{
     txn,
 };
 
-/// Places that go back with the request for the next one: a server may count their deletions among the operations of a transaction.
+/// Maximum releases piggybacked on an acquire request. A server may count them towards its transaction size limit.
 const MAX_ALONG: usize = 8;
 
-/// A lock that one may hold at a time. One session may ask for it several times at once; each waits for those before.
+/// An exclusive lock. It is not reentrant: requests from the same session queue behind each other.
 #[derive(Clone)]
 pub struct Mutex(Line);
 
-/// A lock that either one writer or many readers may hold. Nobody overtakes: a reader behind a writer that waits, waits too.
+/// A lock for one writer or many readers. It is fair: readers wait behind a waiting writer.
 #[derive(Clone)]
 pub struct RwLock(Line);
 
@@ -44,16 +44,18 @@ impl Mutex {
         Self(Line { session: session.clone(), name })
     }
 
-    /// Waits for one's turn. Dropped before that it leaves the line.
+    /// Waits for the lock. Dropping the future leaves the queue.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; what any call may come to.
+    /// [`Error::SessionLost`], or any request error.
     pub async fn lock(&self) -> Result<Guard, Error> {
         self.0.acquire(Share::With(1), false, Bytes::new()).await
     }
 
+    /// Acquires the lock without waiting.
+    ///
     /// # Errors
-    /// [`Error::Held`] if somebody has it, or waits for it; as [`Mutex::lock`].
+    /// [`Error::Held`] if the lock has a holder or waiter; otherwise the same as [`Mutex::lock`].
     pub async fn try_lock(&self) -> Result<Guard, Error> {
         self.0.acquire(Share::With(1), true, Bytes::new()).await
     }
@@ -68,18 +70,18 @@ impl RwLock {
         Self(Line { session: session.clone(), name })
     }
 
-    /// Waits until no writer has it or came before.
+    /// Acquires shared access after all earlier writers.
     ///
     /// # Errors
-    /// As [`Mutex::lock`].
+    /// Same as [`Mutex::lock`].
     pub async fn read(&self) -> Result<Guard, Error> {
         self.0.acquire(Share::Readers, false, Bytes::new()).await
     }
 
-    /// Waits until nobody has it.
+    /// Acquires exclusive access.
     ///
     /// # Errors
-    /// As [`Mutex::lock`].
+    /// Same as [`Mutex::lock`].
     pub async fn write(&self) -> Result<Guard, Error> {
         self.0.acquire(Share::With(1), false, Bytes::new()).await
     }
@@ -98,8 +100,10 @@ impl Semaphore {
         self.line.acquire(Share::With(self.permits), false, Bytes::new()).await
     }
 
+    /// Acquires a permit without waiting.
+    ///
     /// # Errors
-    /// As [`Mutex::try_lock`].
+    /// Same as [`Mutex::try_lock`].
     pub async fn try_acquire(&self) -> Result<Guard, Error> {
         self.line.acquire(Share::With(self.permits), true, Bytes::new()).await
     }
@@ -110,7 +114,7 @@ impl Line {
         let place = self.session.places().take();
         let along = Along::of(&self.session);
         let wish = Wish { name: &self.name, place, share, now, value, left: along.requests() };
-        // From here on there may be a place to give back, whatever happens.
+        // Create the guard first, so that the key is released on error or cancellation.
         let key = wish.key(&self.session);
         let unanswered = AtomicUsize::new(0);
         let mut guard = Guard {
@@ -139,7 +143,8 @@ impl Line {
                 Ok(guard)
             }
             Err(error) => {
-                // Conclave gives no place to whom it refuses; elsewhere it is there before it is known whose turn it is.
+                // Conclave creates no key for a rejected request. With etcd, the key is created before the queue is
+                // checked.
                 let is_refused =
                     matches!(error, Error::Refused { .. } | Error::Held) && !self.session.is_plain() && !retried;
                 guard.may_reappear &= !is_refused;
@@ -150,7 +155,7 @@ impl Line {
     }
 }
 
-/// Places that a request takes along. If that fails they are given back by themselves.
+/// Releases piggybacked on a request. They are sent separately if it fails.
 struct Along<'a> {
     session: &'a Session,
     left: Vec<Left>,
@@ -178,7 +183,7 @@ impl Drop for Along<'_> {
     }
 }
 
-/// Gives a place back in the background, unless the session's next request for one takes it along.
+/// Releases a key in the background, unless the session's next acquire request includes it.
 fn give_back(session: &Session, left: Left) {
     // Without a runtime nothing can be sent; the session ends with its task.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -186,7 +191,7 @@ fn give_back(session: &Session, left: Left) {
     let session = session.clone();
     runtime.spawn(async move {
         let Some(Left { request, number }) = session.places().take_left(1).pop() else { return };
-        // As long as the session lives somebody may wait for this.
+        // Keep retrying: the key blocks other waiters while the session is alive.
         while session.state() != crate::State::Lost {
             match line::leave(&session, request.clone()).await {
                 Ok(_) => return session.places().give_back(number),
@@ -197,22 +202,22 @@ fn give_back(session: &Session, left: Left) {
     });
 }
 
-/// A lock that is held, until this is released or dropped.
+/// Holds a lock until released or dropped.
 ///
-/// Dropped, it is given back in the background, or with the session's next request for a lock: who waits next gets it as soon.
-/// [`Guard::release`] also says whether it was still held.
+/// Dropping it releases the lock just as quickly, in the background or with the session's next lock request.
+/// [`Guard::release`] also reports whether the lock was still held.
 #[must_use = "the lock is given back when this is dropped"]
 pub struct Guard {
     session: Session,
     key: Bytes,
     token: i64,
-    /// Its number, if that may be used again when it was given back.
+    /// The waiter ID, if it can be reused after release.
     place: Option<u64>,
     is_held: bool,
     /// An abandoned request may create the key again after the release.
     may_reappear: bool,
-    /// Writes under the lock of which nobody knows whether they were done: while there are some the lock goes on only when the log says
-    /// that it was given back, since they may be in front of that.
+    /// Fenced writes with an unknown outcome. If any exist, they may precede the release in the log, so the lock passes
+    /// on only after the release commits.
     unanswered: AtomicUsize,
 }
 
@@ -223,20 +228,20 @@ impl std::fmt::Debug for Guard {
 }
 
 impl Guard {
-    /// The fencing token: of two holders of a lock the later one has the higher token.
+    /// Returns the fencing token. Later holders have higher tokens.
     #[must_use]
     pub fn token(&self) -> i64 {
         self.token
     }
 
-    /// The key that stands for the lock, as etcd's clients see it.
+    /// Returns this holder's key, as etcd clients see it.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         &self.key
     }
 
-    /// For a transaction that is to be done only while the lock is held. What becomes of it is not known here, so the lock is handed on a
-    /// little later than otherwise.
+    /// Returns a condition that is true only while the lock is held. The guard cannot see the transaction's outcome, so
+    /// the next handoff is slightly slower.
     #[must_use]
     pub fn fence(&self) -> Compare {
         self.unanswered.fetch_add(1, Relaxed);
@@ -247,10 +252,10 @@ impl Guard {
         txn::created(&self.key, CompareResult::Equal, self.token)
     }
 
-    /// Writes a key if the lock is still held: whoever was asleep meanwhile, writes nothing. The revision at which it was done.
+    /// Writes a key only if the lock is still held, even after a process pause. Returns the revision.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if it is not held any more; as [`Client::put`](crate::Client::put).
+    /// [`Error::SessionLost`] if the lock was lost; otherwise the same as [`Client::put`](crate::Client::put).
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
         self.put_whole(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
     }
@@ -298,12 +303,12 @@ impl Guard {
         ReleaseRequest { key: self.key.clone(), token: self.token, answered: self.is_answered() }
     }
 
-    /// Gives it back.
+    /// Releases the lock.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if it was not held any more: somebody else may have had it since.
+    /// [`Error::SessionLost`] if the lock was already lost, so another client may have held it.
     pub async fn release(mut self) -> Result<(), Error> {
-        // If this fails it is given back in the background.
+        // On failure, `drop` retries in the background.
         let was_held = line::leave(&self.session, self.request()).await?;
         self.is_held = false;
         self.session.places().give_back(self.place);

@@ -11,16 +11,15 @@ use tokio::task::JoinSet;
 
 use crate::{Error, Guard, Session};
 
-/// Several [mutexes](crate::Mutex) that are taken all or none.
+/// Several [mutexes](crate::Mutex), acquired all or none.
 ///
-/// *Guarantees.* Whoever takes its locks by this never waits in a circle: all take them in one order, that of their
-/// names. That holds as long as nobody takes one more while holding some.
+/// *Guarantees.* Locks are acquired in name order, so there is no deadlock unless a holder acquires further locks.
 ///
-/// *Costs.* As many writes to take and to give back as there are locks. Those are taken one after the other, and while
-/// one waits for a lock it holds those before it: name few.
+/// *Costs.* One write to acquire and one to release each lock. Earlier locks are held while waiting for later ones, so
+/// keep the set small.
 ///
-/// *Fails* so: if one cannot be had, those that were taken are given back. All hang on one session, and are lost
-/// together with it; for what is written after that each lock has its own fencing token.
+/// *Failures.* If one acquisition fails, the others are released. All locks share a session and are lost with it. Each
+/// has its own fencing token.
 #[derive(Clone)]
 pub struct Mutexes {
     session: Session,
@@ -33,7 +32,7 @@ pub struct Mutexes {
 pub struct Guards(BTreeMap<String, Guard>);
 
 impl Session {
-    /// One name may be named twice, and is one lock. It is the same as that of [`Session::mutex`].
+    /// Returns a set of the locks that [`Session::mutex`] would return. Duplicate names are ignored.
     #[must_use]
     pub fn mutexes(&self, names: impl IntoIterator<Item = impl Into<String>>) -> Mutexes {
         Mutexes { session: self.clone(), names: names.into_iter().map(Into::into).collect() }
@@ -41,10 +40,10 @@ impl Session {
 }
 
 impl Mutexes {
-    /// Waits until it has all of them. Dropped before that, it has none.
+    /// Waits for all locks. Dropping the future releases any already acquired.
     ///
     /// # Errors
-    /// As [`Mutex::lock`](crate::Mutex::lock).
+    /// Same as [`Mutex::lock`](crate::Mutex::lock).
     pub async fn lock(&self) -> Result<Guards, Error> {
         let mut guards = BTreeMap::new();
         for name in &self.names {
@@ -53,8 +52,10 @@ impl Mutexes {
         Ok(Guards(guards))
     }
 
+    /// Acquires all locks without waiting.
+    ///
     /// # Errors
-    /// [`Error::Held`] if somebody has one of them, or waits for it; as [`Mutexes::lock`].
+    /// [`Error::Held`] if any has a holder or waiter; otherwise the same as [`Mutexes::lock`].
     pub async fn try_lock(&self) -> Result<Guards, Error> {
         let mut guards = BTreeMap::new();
         for name in &self.names {
@@ -65,25 +66,25 @@ impl Mutexes {
 }
 
 impl Guards {
-    /// The lock of this name: its fencing token, its key.
+    /// Returns the guard of the named lock.
     #[must_use = "it says something of the lock, and does nothing"]
     pub fn get(&self, name: &str) -> Option<&Guard> {
         self.0.get(name)
     }
 
-    /// For a transaction that is to be done only while all of them are held.
+    /// Returns conditions that are true only while all locks are held.
     #[must_use]
     pub fn fences(&self) -> Vec<Compare> {
         self.0.values().map(Guard::fence).collect()
     }
 
-    /// Whether nobody else can have one of them, by the clock of this moment.
+    /// Returns whether all locks are still held, by the local clock.
     #[must_use]
     pub fn is_protected(&self) -> bool {
         self.0.values().all(Guard::is_protected)
     }
 
-    /// Comes back as soon as somebody else may have one of them.
+    /// Completes when any of the locks may have passed to another client.
     pub async fn unprotected(&self) {
         let mut each: Vec<_> = self.0.values().map(|guard| Box::pin(guard.unprotected())).collect();
         poll_fn(|cx| {
@@ -92,16 +93,16 @@ impl Guards {
         .await;
     }
 
-    /// Gives all of them back, at once.
+    /// Releases all locks concurrently.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if one was not held any more; as [`Guard::release`]. The others are given back all the
-    /// same.
+    /// [`Error::SessionLost`] if one was already lost; otherwise the same as [`Guard::release`]. The others are still
+    /// released.
     pub async fn release(self) -> Result<(), Error> {
         let mut releases = self.0.into_values().map(Guard::release).collect::<JoinSet<_>>();
         let mut released = Ok(());
         while let Some(done) = releases.join_next().await {
-            // Nobody stops them, and they do not panic.
+            // The tasks are never cancelled and do not panic.
             released = released.and(done.unwrap_or(Ok(())));
         }
         released

@@ -1,4 +1,4 @@
-//! Keys whose names the server ends, in the order in which they are made.
+//! Sequential keys, with a suffix assigned by the server.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -15,13 +15,13 @@ use tonic::Code;
 use crate::{Client, Error, Session, call::Repeat, txn};
 
 impl Client {
-    /// Writes a key that is new: the prefix, and behind it a number of 20 digits which no other one has. Keys that were made later sort
-    /// behind those that were made before. With a session the key goes when that ends.
+    /// Creates a key from `prefix` and a unique 20-digit number. Later keys sort after earlier ones. With a session,
+    /// the key is deleted when it ends.
     ///
-    /// On a plain etcd it costs a read and a write, more if others do the same at the moment.
+    /// On etcd, this costs a read and a write, or more under contention.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub async fn put_numbered(
         &self,
         prefix: impl Into<Bytes>,
@@ -38,11 +38,11 @@ impl Client {
         }
     }
 
-    /// Numbers follow revisions here too, so that both ways can be mixed.
+    /// Fallback for etcd. Also derives numbers from revisions, so both methods can be mixed.
     async fn plainly(&self, request: PutNumberedRequest) -> Result<Bytes, Error> {
         let PutNumberedRequest { prefix, value, lease } = request;
         let numbered = |number: i64| Bytes::from([&prefix[..], format!("{number:020}").as_bytes()].concat());
-        // What follows the digits in ASCII.
+        // `:` follows the digits in ASCII.
         let end = Bytes::from([&prefix[..], b":"].concat());
         loop {
             let last = RangeRequest {

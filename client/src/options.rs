@@ -1,4 +1,4 @@
-//! How to reach a cluster, and who asks.
+//! Connection options and credentials.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ pub struct Options {
     pub(crate) trace: Trace,
 }
 
-/// Asked before each request for the trace that it is to be a part of.
+/// Supplies the trace parent for each request.
 #[derive(Clone, Default)]
 pub(crate) struct Trace(pub(crate) Option<Arc<dyn Fn() -> Option<String> + Send + Sync>>);
 
@@ -42,8 +42,8 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Options {
-    /// Members as `host:port`, `http://…`, `https://…` or `unix:…`. Name all of them: the client uses one and goes on to the next
-    /// when that one does not answer.
+    /// Takes endpoints as `host:port`, `http://…`, `https://…` or `unix:…`. List all members: the client uses one and
+    /// fails over to the next.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
@@ -54,7 +54,7 @@ impl Options {
         }
     }
 
-    /// What is trusted, and what is shown to the server; for endpoints with `https`, and those without a scheme.
+    /// Sets the trusted CAs and client certificate, for endpoints with `https` or no scheme.
     #[must_use]
     pub fn tls(mut self, config: ClientConfig) -> Self {
         let mut config = config;
@@ -76,33 +76,32 @@ impl Options {
         self
     }
 
-    /// How connections are made, instead of what [`Options::tls`] says and the usual times.
+    /// Sets the transport options, replacing [`Options::tls`] and the default timeouts.
     #[must_use]
     pub fn transport(mut self, links: TransportOptions) -> Self {
         self.links = links;
         self
     }
 
-    /// Makes requests part of the caller's traces: asked before each one for a `traceparent` as W3C's Trace Context has it; none if the
-    /// caller is in no trace. Members with `--enable-distributed-tracing` send their spans to the collector as its children.
+    /// Propagates tracing context. `parent` is called before each request and returns a W3C `traceparent`, or `None`
+    /// outside a trace. Members with `--enable-distributed-tracing` export their spans as its children.
     #[must_use]
     pub fn trace(mut self, parent: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
         self.trace = Trace(Some(Arc::new(parent)));
         self
     }
 
-    /// How long a call may take, all its attempts included; 10 s unless said otherwise. What waits for somebody else (a lock, a watch) has
-    /// none.
+    /// Sets the timeout for a call, including retries. Defaults to 10 s. Does not apply to waiting on a lock or watch.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Comes back when a member was reached and knows who asks.
+    /// Connects to a member and authenticates.
     ///
     /// # Errors
-    /// [`Error::NoEndpoint`], [`Error::BadEndpoint`], [`Error::Unreachable`], [`Error::Login`].
+    /// [`Error::NoEndpoint`], [`Error::BadEndpoint`], [`Error::Unreachable`] or [`Error::Login`].
     pub async fn connect(self) -> Result<Client, Error> {
         let endpoints = self.endpoints.iter().map(|text| Endpoint::parse(text.trim()));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>().map_err(Error::BadEndpoint)?;

@@ -1,4 +1,4 @@
-//! Cron for any number of processes, of which one runs each time.
+//! Distributed cron: each scheduled run happens on one process.
 
 use std::str::FromStr;
 
@@ -20,10 +20,10 @@ use crate::{
 /// How soon a due run is tried again while the session is in jeopardy.
 const JEOPARDY_RETRY_MS: u64 = 100;
 const LAST: &str = "last";
-/// The time of day is looked at so often at least: it may be set.
+/// Maximum interval between wall clock checks, in case the clock is adjusted.
 const LOOK_MS: u64 = 60_000;
 
-/// Minute, hour, day, month and weekday in UTC, as cron has them; a sixth field in front is the second.
+/// A cron schedule in UTC: minute, hour, day, month and weekday, with an optional leading field for seconds.
 #[derive(Clone, Debug)]
 pub struct Schedule(Box<Cron>);
 
@@ -54,35 +54,35 @@ struct Last {
     is_done: bool,
 }
 
-/// One of the processes that would run a job. One of them leads until it ends.
+/// A candidate to run a scheduled job. One candidate leads until it exits.
 ///
-/// A time is written down before it is told, and only a later one can be written then: none is told twice, whatever clocks do. A run that its
-/// process did not live to finish is not repeated; the next one [is told](Run::interrupted). Where it must be, let the run put a job into a
-/// [queue](crate::queue). Of times that passed while nobody asked, the last one is made up for.
+/// Each run is recorded before it is returned, and recorded times only increase, so no run repeats regardless of
+/// clocks. A run interrupted by a crash is not retried, but is [reported](Run::interrupted) to the next run. For
+/// retries, have the run put a job in a [queue](crate::queue). Of several missed runs, only the latest is executed.
 pub struct Scheduler {
     home: Home,
     schedule: Schedule,
     member: Member,
 }
 
-/// One time of a schedule, which nobody else is told.
+/// A scheduled run, delivered to one process only.
 #[must_use = "without `done` the next run hears that this one was interrupted"]
 pub struct Run {
     /// When it was due, in seconds since 1970.
     pub time_s: i64,
-    /// The time of the run before, if that was not said to be done.
+    /// The time of the previous run, if it was not marked done.
     pub interrupted: Option<i64>,
-    /// The fencing token, and [`Shard::run`], which keeps two runs from overlapping.
+    /// The leadership: provides the fencing token, and [`Shard::run`] to prevent overlapping runs.
     pub office: Shard,
     home: Home,
     written: i64,
 }
 
 impl Scheduler {
-    /// All keys below `name/` are its own. The schedule of whoever leads counts.
+    /// Joins the scheduler, which owns all keys under `name/`. The leader's schedule applies.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; [`Error::Foreign`].
+    /// [`Error::SessionLost`] or [`Error::Foreign`].
     pub async fn join(
         store: &(impl Store + Clone),
         session: &(impl Lease + Clone),
@@ -95,10 +95,10 @@ impl Scheduler {
         Ok(Self { home, schedule, member })
     }
 
-    /// Waits until this process leads and a time has come. Given up or failed half way, it may have used that time up.
+    /// Waits until this process leads and a run is due. A cancelled or failed call may consume that run.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; what any call may come to.
+    /// [`Error::SessionLost`], or any request error.
     pub async fn next(&mut self) -> Result<Run, Error> {
         let home = &self.home;
         loop {
@@ -140,8 +140,10 @@ impl Scheduler {
 }
 
 impl Run {
+    /// Marks the run as done.
+    ///
     /// # Errors
-    /// [`Error::Fenced`] if a later one has begun meanwhile.
+    /// [`Error::Fenced`] if a later run has started.
     pub async fn done(self) -> Result<(), Error> {
         let is_noted = self.home.swap(LAST, self.written, encode(&Last { time_s: self.time_s, is_done: true })).await?;
         is_noted.then_some(()).ok_or(Error::Fenced)

@@ -1,21 +1,21 @@
-//! Numbers that nobody else gets.
+//! Unique sequence numbers.
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
 use crate::{Client, Counter, Error, txn};
 
-/// Numbers of which each is told once, in rising order.
+/// Generates unique, increasing numbers.
 ///
-/// | | numbers | costs | a lost answer |
+/// | | Numbers | Cost | Lost response |
 /// |---|---|---|---|
-/// | [`next`](Self::next) | rise, with gaps | one write, never a retry | is asked for again, and leaves a gap |
-/// | [`next_gapless`](Self::next_gapless) | 1, 2, 3, … | the same | as that of [`Counter::add`] |
+/// | [`next`](Self::next) | increasing, with gaps | one write, no conflicts | retried, leaving a gap |
+/// | [`next_gapless`](Self::next_gapless) | 1, 2, 3, … | the same | as in [`Counter::add`] |
 ///
-/// *Guarantees.* Of two calls of which one began after the other had ended, the later one gets the higher number.
-/// Nobody waits for anybody else, however many ask at once.
+/// *Guarantees.* A call that starts after another has finished gets a higher number. Concurrent calls never wait for
+/// each other.
 ///
-/// *Fails* so: a process that dies with its number leaves a gap that nobody fills. A cluster that was restored from a
-/// backup may tell numbers again that it told after the backup was made.
+/// *Failures.* If a process dies before using its number, the gap is permanent. A restored cluster may reissue numbers
+/// issued after the backup.
 #[derive(Clone, Debug)]
 pub struct Sequence {
     client: Client,
@@ -24,7 +24,7 @@ pub struct Sequence {
 }
 
 impl Client {
-    /// The key `name` is written for each number, and for those without gaps what [`Client::counter`] of that name has.
+    /// Returns a sequence that writes the key `name`. Gapless numbers use the [`Client::counter`] of that name.
     #[must_use]
     pub fn sequence(&self, name: impl Into<String>) -> Sequence {
         let name = name.into();
@@ -33,13 +33,12 @@ impl Client {
 }
 
 impl Sequence {
-    /// The next number: higher than all before it, and than all of every other sequence and fencing token of the
-    /// cluster.
+    /// Returns the next number. It exceeds all earlier numbers from any sequence, and all earlier fencing tokens.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn next(&self) -> Result<i64, Error> {
-        // The revision of a write belongs to that write alone. One that is done twice had another one before.
+        // Each write has a unique revision, so a retry only skips a number.
         let success = vec![txn::put(self.name.clone(), "")];
         let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
         Ok(answer.header.unwrap_or_default().revision)

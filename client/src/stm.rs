@@ -1,4 +1,4 @@
-//! Reading and writing several keys as one step, written as plain code.
+//! Software transactional memory: atomic reads and writes of several keys.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,18 @@ use crate::{
     txn,
 };
 
-/// Keys that are read, and keys that are written: what servers allow in a transaction by default.
+/// Limit on keys read and on keys written: the servers' default per transaction.
 const MAX_KEYS: usize = 128;
 
-/// With both, all reads of an attempt are of one revision (Berenson et al., *A Critique of ANSI SQL Isolation Levels*, 1995).
+/// Isolation level. At both levels, an attempt reads from one revision (Berenson et al., *A Critique of ANSI SQL
+/// Isolation Levels*, 1995).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// As if transactions ran one after the other, in the order of real time: it is run again if anything changed that it read.
+    /// Strict serializability: retries if any key that was read has changed.
     #[default]
     Serializable,
-    /// It is run again only if something changed that it writes. Two may each write what the other only read (*write skew*).
+    /// Retries only if a written key has changed. Allows *write skew*: two transactions each write a key that the other
+    /// only read.
     Snapshot,
 }
 
@@ -40,7 +42,7 @@ pub enum Isolation {
 /// ```
 pub struct Stm {
     home: Home,
-    /// That of the first read.
+    /// Revision of the first read.
     revision: i64,
     reads: BTreeMap<Bytes, Option<KeyValue>>,
     writes: BTreeMap<Bytes, Option<Bytes>>,
@@ -48,12 +50,12 @@ pub struct Stm {
 }
 
 impl Stm {
-    /// Runs `body` until nobody came between its reads and its writes, so it must do nothing else that counts. An attempt costs a read for each
-    /// key, and one write.
+    /// Runs `body` until it commits without a conflict, so it must have no other side effects. An attempt costs one
+    /// read per key and one write.
     ///
     /// # Errors
-    /// Nothing was written after the body's own, [`Error::Contended`], or [`Error::BadArgument`] for more than 128 keys. Otherwise as
-    /// [`Client::txn`](crate::Client::txn).
+    /// Nothing was written after an error from `body`, [`Error::Contended`], or [`Error::BadArgument`] (more than 128
+    /// keys). Otherwise the same as [`Client::txn`](crate::Client::txn).
     pub async fn run<T, E: From<Error>>(
         store: &(impl Store + Clone),
         isolation: Isolation,
@@ -71,10 +73,10 @@ impl Stm {
         }
     }
 
-    /// What this attempt wrote, or else what stood at its first read.
+    /// Returns this attempt's own write, or else the value as of its first read.
     ///
     /// # Errors
-    /// What any call may come to: pass it on.
+    /// Any request error, which the body should propagate.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
         if let Some(written) = self.writes.get(&key) {

@@ -1,4 +1,4 @@
-//! The pieces that recipes make transactions of.
+//! Transaction building blocks for recipes.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -17,7 +17,7 @@ use crate::{
     store::{MAX_BATCH, require},
 };
 
-/// True if the key was written last at this revision; at 0, if it is not there.
+/// True if the key was last modified at `revision`. 0 matches an absent key.
 pub(crate) fn written_at(key: impl Into<Bytes>, revision: i64) -> Compare {
     modified(Keys::one(key), CompareResult::Equal, revision)
 }
@@ -31,12 +31,12 @@ pub(crate) fn is_there(keys: Keys) -> Compare {
     modified(keys, CompareResult::Greater, 0)
 }
 
-/// About when the key was made; at 0 it is not there.
+/// Compares the key's create revision, which is 0 if it is absent.
 pub(crate) fn created(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
     compare(Keys::one(key.clone()), result, CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
 
-/// True if the key was written no more often than so.
+/// True if the key's version is at most `times`.
 pub(crate) fn written_at_most(key: Bytes, times: i64) -> Compare {
     compare(Keys::one(key), CompareResult::Less, CompareTarget::Version, TargetUnion::Version(times + 1))
 }
@@ -76,12 +76,12 @@ pub(crate) fn set(key: Bytes, value: Option<Bytes>) -> RequestOp {
     }
 }
 
-/// A part of a transaction with conditions of its own. Servers count it as one operation.
+/// A nested transaction. Servers count it as one operation.
 pub(crate) fn when(compare: Vec<Compare>, success: Vec<RequestOp>) -> RequestOp {
     RequestOp { request: Some(Request::RequestTxn(TxnRequest { compare, success, failure: Vec::new() })) }
 }
 
-/// Deletes a key and does these, if it stands as it was read.
+/// Deletes `kv` and applies `writes`, if the key is unchanged.
 pub(crate) fn instead_of(kv: &KeyValue, mut writes: Vec<RequestOp>) -> RequestOp {
     writes.push(delete(Keys::one(kv.key.clone())));
     when(vec![written_at(kv.key.clone(), kv.mod_revision)], writes)
@@ -100,7 +100,7 @@ pub(crate) fn read(keys: Keys) -> RequestOp {
     first(keys, 0)
 }
 
-/// At 0, as it is now.
+/// Reads a key at `revision`, or the latest if it is 0.
 pub(crate) fn read_at(key: Bytes, revision: i64) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(RangeRequest { key, revision, ..Default::default() })) }
 }
@@ -124,7 +124,7 @@ pub(crate) fn counted(answer: &TxnResponse) -> usize {
     counts.sum()
 }
 
-/// What the reads of a transaction found, in their order.
+/// Returns the key-values that a transaction read, in order.
 pub(crate) fn found(answer: TxnResponse) -> Vec<KeyValue> {
     let reads = answer.responses.into_iter().filter_map(|op| match op.response {
         Some(Response::ResponseRange(read)) => Some(read.kvs),
@@ -134,7 +134,7 @@ pub(crate) fn found(answer: TxnResponse) -> Vec<KeyValue> {
 }
 
 impl Client {
-    /// A transaction that comes to the same once or twice: an answer that was lost is asked for again, at any server.
+    /// Executes an idempotent transaction, retrying lost responses even without server deduplication.
     pub(crate) async fn txn_again(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         self.call("/etcdserverpb.KV/Txn", Repeat::Yes, request).await
     }

@@ -18,27 +18,27 @@ use crate::{
 };
 use continuity::Observed;
 
-/// What happened up to a revision. Without events it says that nothing did.
+/// The events up to a revision. If there are none, it is a progress notification.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     pub events: Vec<Event>,
     pub revision: i64,
 }
 
-/// Follows the changes of a range, or of several. Dropped, it is given up.
+/// Watches one or more ranges. Dropping it cancels the watch.
 pub struct Watcher {
     client: Client,
     keys: Keys,
     also: Vec<Keys>,
     keys_only: bool,
-    /// From where on; 0 for now.
+    /// The next revision to deliver, or 0 to start from now.
     next: i64,
     stream: Option<Stream>,
     fail_on_disconnect: bool,
     observed: Option<Observed>,
 }
 
-/// By which service the stream was opened.
+/// The request sender for etcd's or Conclave's watch service.
 enum Out {
     Etcd(mpsc::Sender<WatchRequest>),
     Own(mpsc::Sender<own::WatchRequest>),
@@ -53,7 +53,8 @@ struct Stream {
 }
 
 impl Client {
-    /// Follows the changes of a range from `revision` on: that of a [`Listing`](crate::Listing) + 1 leaves no gap. 0: from now on.
+    /// Watches a range from `revision`, or from now if it is 0. Use the revision of a [`Listing`](crate::Listing) + 1
+    /// to leave no gap.
     #[must_use]
     pub fn watch(&self, keys: Keys, revision: i64) -> Watcher {
         let (also, keys_only) = (Vec::new(), false);
@@ -71,15 +72,15 @@ impl Client {
 }
 
 impl Watcher {
-    /// Follows another range too: what one revision changed in all of them comes together, and nothing twice. To be said before the first
-    /// [`next`](Self::next). Needs Conclave; another server refuses it as unimplemented.
+    /// Adds a range. A revision's events in all ranges arrive together, without duplicates. Call it before the first
+    /// [`next`](Self::next). Requires Conclave; other servers return "unimplemented".
     #[must_use]
     pub fn and(mut self, keys: Keys) -> Self {
         self.also.push(keys);
         self
     }
 
-    /// Changes come without values, for who wants to know only which keys there are. Needs Conclave, as [`and`](Self::and).
+    /// Omits values from events. Requires Conclave, like [`and`](Self::and).
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
@@ -142,13 +143,13 @@ impl Watcher {
                 }
                 self.mend(&Status::new(code_of(&answer.cancel_reason), answer.cancel_reason))?;
             } else if answer.created {
-                // From now on means from here on, whatever becomes of the connection.
+                // Pin the start revision, so that a reconnect resumes from it.
                 self.next = if self.next == 0 { revision + 1 } else { self.next };
             } else if answer.events.is_empty() {
                 self.next = self.next.max(revision + 1);
                 return Ok(Changes { events: Vec::new(), revision });
             } else {
-                // The header says how far the store is; a watcher that lags behind is not there yet.
+                // The header has the store's revision, which a lagging watcher has not reached.
                 let revision =
                     answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
                 let revision = revision.unwrap_or_default();
@@ -158,10 +159,10 @@ impl Watcher {
         }
     }
 
-    /// Asks how far the watcher is. The answer comes by [`next`](Self::next), without events; none comes while it lags behind.
+    /// Requests a progress notification, delivered by [`next`](Self::next). None arrives while the watcher lags.
     pub(crate) fn ask(&self) {
         if let Some(stream) = &self.stream {
-            // If others wait to be sent, they ask the same.
+            // A full queue already holds the same request.
             let progress = WatchProgressRequest {};
             match &stream.out {
                 Out::Etcd(out) => {
@@ -198,7 +199,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// The stream is over; the next one goes elsewhere, or there will be none.
+    /// Drops a failed stream and prepares to reconnect, or returns a permanent error.
     fn mend(&mut self, status: &Status) -> Result<(), Error> {
         let stream = self.stream.take();
         match (judge(status), stream) {
@@ -211,7 +212,7 @@ impl Watcher {
     }
 }
 
-/// The server says why it ends one watcher of a stream only in words.
+/// Infers a status code, because servers give a cancellation reason only as text.
 fn code_of(reason: &str) -> Code {
     if reason.contains("auth token") { Code::Unauthenticated } else { Code::PermissionDenied }
 }

@@ -8,50 +8,49 @@ use super::{
 };
 use crate::hash::{fraction, xxh64};
 
-/// The most instances that one balancer holds; an update with more is refused. A ring of so many takes 130 MB.
+/// Maximum instances per balancer; larger updates are rejected. A ring of this size uses 130 MB.
 pub const MAX_INSTANCES: usize = 16_384;
 
-/// Chooses an instance for each call, by one [`Method`].
+/// Chooses an instance for each call, using a [`Method`].
 ///
-/// It is told who there is by [`update`](Self::update), and asked by [`pick`](Self::pick). It holds no lock and knows no
-/// clock; tasks that share one put it into a mutex, which is held for well below a microsecond by most methods.
+/// Set the instances with [`update`](Self::update) and choose one with [`pick`](Self::pick). The balancer uses no lock
+/// or clock. To share it, wrap it in a mutex; most methods take well under a microsecond.
 pub struct Balancer {
-    /// The own zone; `None` if all are alike, and then all are near.
+    /// The local zone. If `None`, all instances count as near.
     zone: Option<String>,
     near: Group,
     far: Group,
-    /// The share of calls that go to near ones while far ones could take them too.
+    /// Fraction of calls sent to near instances while far ones are also available.
     near_share: f64,
     rng: SmallRng,
 }
 
-/// One set and what its method remembers of it.
+/// A set of instances and the method's state for it.
 struct Group {
-    /// In the order of ids.
+    /// Sorted by ID.
     members: Vec<Member>,
     chooser: Box<dyn Chooser>,
 }
 
 impl Balancer {
-    /// A balancer that knows nobody yet. What it leaves to chance follows from the seed, so hand in a random one: clients
-    /// with the same seed would choose alike.
+    /// Creates an empty balancer. Pass a random `seed`: clients with the same seed make the same choices.
     pub fn new(method: Method, seed: u64) -> Result<Self, Error> {
         let group = || Ok(Group { members: Vec::new(), chooser: method.chooser()? });
         let rng = SmallRng::seed_from_u64(seed);
         Ok(Self { zone: None, near: group()?, far: group()?, near_share: 1.0, rng })
     }
 
-    /// A balancer that stays in `zone` while enough of it is healthy, and sends elsewhere only what the zone can no longer
-    /// take. In the zone and outside it goes by `method`; a key strays only with the share that does.
+    /// Creates a balancer that stays in `zone` while enough of it is healthy, and sends only the overflow elsewhere.
+    /// `method` applies both inside and outside the zone. Only keys in the overflow leave the zone.
     ///
-    /// It does not know how many callers a zone has. Where they are many and the instances few, those will be busier than
-    /// others elsewhere.
+    /// The balancer does not know how many clients a zone has, so instances in a zone with many clients and few
+    /// instances will be busier than others.
     pub fn nearest_zone(zone: impl Into<String>, method: Method, seed: u64) -> Result<Self, Error> {
         Ok(Self { zone: Some(zone.into()), ..Self::new(method, seed)? })
     }
 
-    /// Tells who there is now, in any order. Who stays keeps what is known of it: its place in the order of turns, and its
-    /// calls in flight. If this fails, everything stays as it was. O(n log n).
+    /// Replaces the set of instances, given in any order. Remaining instances keep their position in the rotation and
+    /// their in-flight counts. On error, nothing changes. O(n log n).
     pub fn update(&mut self, mut instances: Vec<Instance>) -> Result<(), Error> {
         if instances.len() > MAX_INSTANCES {
             return Err(Error::TooManyInstances { instances: instances.len(), max: MAX_INSTANCES });
@@ -72,17 +71,16 @@ impl Balancer {
         Ok(())
     }
 
-    /// Who takes the next call. Methods that hash send calls with the same key to the same instance, and a call without a
-    /// key anywhere; the others do not look at it.
+    /// Picks an instance for the next call. Hashing methods send equal keys to the same instance, and calls without a
+    /// key to a random one. Other methods ignore `key`.
     pub fn pick(&mut self, key: Option<&[u8]>) -> Result<Pick, Error> {
         self.pick_other(key, &[])
     }
 
-    /// The same for a retry or a hedge: none of those that were tried. Calls with the same key go to the same second choice
-    /// too.
+    /// Picks an instance that is not in `tried`, for a retry or hedge. Equal keys also get the same second choice.
     pub fn pick_other(&mut self, key: Option<&[u8]>, tried: &[Pick]) -> Result<Pick, Error> {
         let place = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
-        // Hashed once more, as the place itself says already which instance it is.
+        // Rehash, because `place` already determines the instance.
         let stays = fraction(xxh64(&place.to_le_bytes(), 0)) < self.near_share;
         let Self { near, far, rng, .. } = self;
         let (first, second) = if stays { (near, far) } else { (far, near) };

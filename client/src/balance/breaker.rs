@@ -2,16 +2,17 @@ use std::time::{Duration, Instant};
 
 use super::error::{Error, check};
 
-/// When a [`CircuitBreaker`] opens and closes. The defaults are Hystrix's.
+/// Thresholds for a [`CircuitBreaker`]. The defaults match Hystrix.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BreakerSettings {
-    /// How many of the latest calls are looked at, from 1 to 64.
+    /// Number of recent calls considered, from 1 to 64.
     pub window: u32,
-    /// So many failures among them open the circuit, from 1 to the window. As many as the window: all in a row.
+    /// Failures in the window that open the circuit, from 1 to `window`. If equal to `window`, they must be
+    /// consecutive.
     pub failures: u32,
-    /// How long it stays open before calls are let through as a trial.
+    /// How long the circuit stays open before it admits probe calls.
     pub open_for: Duration,
-    /// How many trials must succeed, all of them, before it closes: from 1 to 1,000.
+    /// Number of probe calls that must all succeed to close the circuit, from 1 to 1,000.
     pub trials: u32,
 }
 
@@ -21,18 +22,18 @@ impl Default for BreakerSettings {
     }
 }
 
-/// Stops calling what does not answer, so that callers fail at once instead of waiting, and the other side can recover.
+/// Stops calls to a failing dependency, so that callers fail fast and the dependency can recover.
 ///
-/// For a whole service or another dependency; single instances are the business of [`Outliers`](super::Outliers). Ask with
-/// [`admit`](Self::admit) before a call, and tell its end with [`record`](Self::record). A trial whose end is never told
-/// holds the circuit up for `open_for`, not for ever. O(1), 64 outcomes in one word.
+/// Use it for a whole service, and [`Outliers`](super::Outliers) for single instances. Call [`admit`](Self::admit)
+/// before each call and [`record`](Self::record) after it. A probe that is never recorded blocks the circuit for at
+/// most `open_for`. O(1); 64 outcomes fit in one word.
 ///
 /// Source: Nygard, "Release It!", chapter "Circuit Breaker".
 #[derive(Debug)]
 pub struct CircuitBreaker {
     settings: BreakerSettings,
     state: State,
-    /// Counts the changes of state: what was admitted before one says nothing about what is now.
+    /// Counts state changes, so that calls admitted in an earlier state are ignored.
     era: u64,
 }
 
@@ -45,7 +46,7 @@ enum State {
     Open {
         since: Instant,
     },
-    /// So many trials were let through since then.
+    /// Admits a limited number of probe calls.
     HalfOpen {
         since: Instant,
         admitted: u32,
@@ -53,7 +54,7 @@ enum State {
     },
 }
 
-/// Says that one call may go out, and belongs to its outcome.
+/// Permission to make one call. Return it with the call's outcome.
 #[derive(Debug)]
 #[must_use = "the breaker learns from how the call ends"]
 pub struct Permit {
@@ -61,7 +62,7 @@ pub struct Permit {
 }
 
 impl CircuitBreaker {
-    /// A closed circuit.
+    /// Creates a breaker with a closed circuit.
     pub fn new(settings: BreakerSettings) -> Result<Self, Error> {
         check("window", f64::from(settings.window), 1.0..=64.0)?;
         check("failures", f64::from(settings.failures), 1.0..=f64::from(settings.window))?;
@@ -69,13 +70,13 @@ impl CircuitBreaker {
         Ok(Self { settings, state: State::Closed { outcomes: 0 }, era: 0 })
     }
 
-    /// Whether a call may go out now; if not, the error says when to ask again.
+    /// Admits a call, or returns an error with the time to wait before retrying.
     pub fn admit(&mut self, now: Instant) -> Result<Permit, Error> {
         let begun = State::HalfOpen { since: now, admitted: 1, succeeded: 0 };
         match &mut self.state {
             State::Closed { .. } => {}
             State::HalfOpen { admitted, .. } if *admitted < self.settings.trials => *admitted += 1,
-            // Half-open, this is the time that trials have to end: those that did not are given up, and others begin.
+            // When half-open, probes that take longer than `open_for` are abandoned and new ones start.
             State::Open { since } | State::HalfOpen { since, .. } => {
                 let retry_after = self.settings.open_for.saturating_sub(now.saturating_duration_since(*since));
                 if !retry_after.is_zero() {
@@ -87,7 +88,7 @@ impl CircuitBreaker {
         Ok(Permit { era: self.era })
     }
 
-    /// Tells how an admitted call ended. A failure is what the other side is to blame for, not a refused request.
+    /// Records the outcome of an admitted call. Count server faults as failures, but not rejected requests.
     pub fn record(&mut self, permit: Permit, success: bool, now: Instant) {
         if permit.era != self.era {
             return;

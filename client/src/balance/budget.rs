@@ -2,26 +2,25 @@ use std::time::{Duration, Instant};
 
 use super::error::{Error, check};
 
-/// The window moves on by a tenth of itself at a time, as Finagle's does.
+/// The window slides in tenths, as in Finagle.
 const SLOTS: usize = 10;
-/// One retry, in the unit that is counted in, so that a ratio of 0.001 still counts.
+/// Cost of one retry, scaled so that a ratio of 0.001 is representable.
 const RETRY: i64 = 1_000;
 
-/// Keeps retries from making an overload worse: all retries of a client together are at most a share of its calls.
+/// Limits a client's retries to a fraction of its calls, so that they do not worsen an overload.
 ///
-/// In any window there are at most `ratio` times as many retries as calls, and `min_per_second` more, for clients that
-/// call rarely. What is not used is lost with the window, so a quiet day buys no storm. Hedges are paid from it too.
-/// O(1), ten numbers.
+/// Each window allows `ratio` retries per call, plus `min_per_second` for clients that call rarely. Unused budget
+/// expires with the window. Hedges use the same budget. O(1), with ten counters.
 ///
 /// Source: Finagle's `RetryBudget`.
 #[derive(Debug)]
 pub struct RetryBudget {
-    /// What a call adds.
+    /// Credit added per call.
     deposit: i64,
-    /// What there always is.
+    /// Credit available regardless of calls.
     reserve: i64,
     slot: Duration,
-    /// Deposits less withdrawals, by time; each is forgotten when its place is needed.
+    /// Ring buffer of deposits minus withdrawals per time slot.
     slots: [i64; SLOTS],
     current: usize,
     /// When the current slot began.
@@ -29,8 +28,8 @@ pub struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Finagle's numbers are a ratio of 0.2, 10 each second and a window of 10 s. The ratio is from 0 to 10, the minimum up
-    /// to a million, the window from a second to an hour.
+    /// Creates a budget. `ratio` is from 0 to 10, `min_per_second` at most a million, and `window` from a second to an
+    /// hour. Finagle uses 0.2, 10 and 10 s.
     pub fn new(ratio: f64, min_per_second: u32, window: Duration, now: Instant) -> Result<Self, Error> {
         check("ratio", ratio, 0.0..=10.0)?;
         check("min_per_second", f64::from(min_per_second), 0.0..=1e6)?;
@@ -40,13 +39,13 @@ impl RetryBudget {
         Ok(Self { deposit, reserve, slot: window / SLOTS as u32, slots: [0; SLOTS], current: 0, since: now })
     }
 
-    /// A call went out for the first time.
+    /// Records the first attempt of a call.
     pub fn deposit(&mut self, now: Instant) {
         self.advance(now);
         self.slots[self.current] = self.slots[self.current].saturating_add(self.deposit);
     }
 
-    /// Whether one more call may go out for the same request. If so, it is paid for.
+    /// Deducts one retry from the budget. Returns false if the budget is exhausted.
     #[must_use = "without the budget's leave, the retry must not go out"]
     pub fn withdraw(&mut self, now: Instant) -> bool {
         self.advance(now);
@@ -58,7 +57,7 @@ impl RetryBudget {
         true
     }
 
-    /// Opens the slot that `now` is in, and forgets those whose places were passed.
+    /// Moves to the slot that contains `now`, clearing expired slots.
     fn advance(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.since).as_nanos() / self.slot.as_nanos();
         if passed >= SLOTS as u128 {

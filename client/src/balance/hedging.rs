@@ -2,19 +2,19 @@ use std::{collections::VecDeque, ops::RangeInclusive, time::Duration};
 
 use super::error::{Error, check};
 
-/// So many of the latest calls are known. Enough for ten above the 99th percentile.
+/// Number of recent calls tracked: enough for ten above the 99th percentile.
 const WINDOW: usize = 1_024;
-/// Fewer calls say nothing about a tail.
+/// Minimum samples needed to estimate tail latency.
 const MIN_CALLS: usize = 100;
-/// Buckets for each doubling of time: a time is known to one part in sixteen.
+/// Buckets per doubling of latency, for a precision of 1/16.
 const STEPS: u64 = 16;
 
-/// Says after which time a call is slow enough that a second one should go out, to another instance.
+/// Computes how long to wait before sending a hedged call to another instance.
 ///
-/// That is a quantile of the latest 1,024 calls, at most a sixteenth above the exact one, within a range that is given. At
-/// 0.95, one call in twenty gets a second one. Until 100 calls are known it is the end of the range. When many calls
-/// become slow at once, the quantile follows only after them, so pay for each hedge from the
-/// [`RetryBudget`](super::RetryBudget). O(1) to record; to ask walks through at most 459 counts. 3 KiB at most.
+/// The delay is a latency quantile of the last 1,024 calls, overestimated by at most 1/16 and clamped to a range. At
+/// 0.95, one call in twenty is hedged. Until 100 calls are recorded, the delay is the range's maximum. The quantile
+/// lags a sudden slowdown, so charge each hedge to the [`RetryBudget`](super::RetryBudget). Recording is O(1), and a
+/// query scans at most 459 counters. Uses at most 3 KiB.
 ///
 /// Source: Dean and Barroso, "The tail at scale", 2013; buckets as in HdrHistogram.
 #[derive(Debug)]
@@ -23,12 +23,12 @@ pub struct HedgeDelay {
     range: RangeInclusive<Duration>,
     /// Buckets of the latest calls, the oldest first.
     latest: VecDeque<u16>,
-    /// How many of them are in each bucket.
+    /// Number of recent calls in each bucket.
     counts: Vec<u16>,
 }
 
 impl HedgeDelay {
-    /// The quantile is from 0.5 to 0.999, and the range ends at an hour or before.
+    /// Creates an estimator. `quantile` is from 0.5 to 0.999, and `range` ends at one hour or less.
     pub fn new(quantile: f64, range: RangeInclusive<Duration>) -> Result<Self, Error> {
         check("quantile", quantile, 0.5..=0.999)?;
         let most = range.end().as_secs_f64();
@@ -38,19 +38,19 @@ impl HedgeDelay {
         Ok(Self { quantile, range, latest: VecDeque::with_capacity(WINDOW), counts })
     }
 
-    /// Tells how long a call took. Of one that was given up because its hedge was faster, tell how long it had run.
+    /// Records a call's latency. For a call cancelled because its hedge finished first, pass the time it ran.
     pub fn record(&mut self, latency: Duration) {
         if self.latest.len() == WINDOW {
             let oldest = self.latest.pop_front().expect("the window is not empty");
             self.counts[usize::from(oldest)] -= 1;
         }
-        // Whatever is longer than the range is as good as its end.
+        // Longer latencies count as the range's maximum.
         let bucket = bucket(latency.min(*self.range.end()));
         self.counts[bucket] += 1;
         self.latest.push_back(bucket as u16);
     }
 
-    /// How long to wait for an answer before the second call.
+    /// Returns how long to wait for a response before hedging.
     pub fn delay(&self) -> Duration {
         let (shortest, longest) = (*self.range.start(), *self.range.end());
         if self.latest.len() < MIN_CALLS {

@@ -3,17 +3,17 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-/// One instance of a service, as balancers see it. `Instance { weight: 5, ..Instance::new("a") }` names what differs.
+/// A service instance. Override defaults with `Instance { weight: 5, ..Instance::new("a") }`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
-    /// Its name among the instances of the service. What is known of it hangs on this, and so do the keys that it gets
-    /// where keys are hashed: an instance that comes back under its old id gets its old keys.
+    /// Unique name within the service. Tracked state and key hashing depend on it, so an instance that returns with the
+    /// same ID gets the same keys.
     pub id: String,
-    /// How much it takes, compared to the others. At 0 it takes no new call: it is being drained.
+    /// Relative share of calls. At 0 the instance is draining and gets no new calls.
     pub weight: u32,
-    /// Where it runs; empty if nobody knows.
+    /// The instance's zone, or empty if unknown.
     pub zone: String,
-    /// Whether it may be picked. An unhealthy one stays known, and comes back to its place.
+    /// Whether the instance can be picked. An unhealthy instance keeps its position for when it recovers.
     pub healthy: bool,
 }
 
@@ -24,8 +24,8 @@ impl Instance {
     }
 }
 
-/// Who takes one call. The call counts as in flight until this is dropped, so keep it as long as the call runs; a call
-/// that is cancelled or panics is counted out too.
+/// The instance chosen for a call. Hold it while the call runs: the call counts as in flight until this is dropped,
+/// including by cancellation or panic.
 #[derive(Debug)]
 #[must_use = "a call that nobody holds is not in flight"]
 pub struct Pick(Arc<Calls>);
@@ -48,7 +48,7 @@ impl Drop for Pick {
     }
 }
 
-/// The calls to one instance. Updates hand this on, so that a call that began before one is counted out after it.
+/// An instance's in-flight count. Shared across updates, because calls can outlive them.
 #[derive(Debug)]
 pub(super) struct Calls {
     id: String,
@@ -73,7 +73,7 @@ impl Member {
         &self.calls.id
     }
 
-    /// The weight that counts now: none while it is unhealthy.
+    /// Returns the effective weight, which is 0 while unhealthy.
     pub(super) fn open_weight(&self) -> u64 {
         if self.healthy { u64::from(self.weight) } else { 0 }
     }
@@ -83,7 +83,7 @@ impl Member {
     }
 }
 
-/// Where in a set, which is in the order of ids, an id is.
+/// Returns the index of `id` in `members`, which must be sorted by ID.
 pub(super) fn find(members: &[Member], id: &str) -> Option<usize> {
     members.binary_search_by(|member| member.id().cmp(id)).ok()
 }

@@ -10,37 +10,37 @@ use super::{
     smooth_weighted::SmoothWeighted,
 };
 
-/// How a [`Balancer`](super::Balancer) chooses. The table at the door of this module says which one to take.
+/// The algorithm of a [`Balancer`](super::Balancer). See the module documentation for how to choose one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Method {
-    /// One after the other in the order of ids, whatever their weights. Of n instances that stay each gets exactly every
-    /// n-th call. O(1), and O(n) past those that are out.
+    /// Rotates through instances in ID order, ignoring weights. Each of n stable instances gets every n-th call. O(1),
+    /// or O(n) when skipping unavailable instances.
     RoundRobin,
-    /// In turns by weight, with the turns of a heavy instance spread out: weights 5, 1, 1 give a a b a c a a. In as many
-    /// calls as the weights add up to, each instance gets exactly its weight. O(n). Source: nginx, `upstream round robin`.
+    /// Weighted round-robin without bursts: weights 5, 1, 1 give a a b a c a a. In each full cycle, an instance gets
+    /// exactly as many calls as its weight. O(n). Source: nginx, `upstream round robin`.
     SmoothWeighted,
-    /// Any, with equal chances. O(log n).
+    /// Picks uniformly at random. O(log n).
     Random,
-    /// Any, with chances by weight. O(log n).
+    /// Picks at random in proportion to weight. O(log n).
     WeightedRandom,
-    /// Of two that are drawn by weight, the one with fewer calls in flight for its weight. With n calls on n instances the
-    /// busiest has about log log n, where chance alone gives it log n / log log n. O(log n). Source: Mitzenmacher, "The
-    /// power of two choices in randomized load balancing", 2001.
+    /// Samples two instances by weight and picks the one with fewer in-flight calls per weight. With n calls on n
+    /// instances, the busiest has about log log n, versus log n / log log n for a random pick. O(log n). Source:
+    /// Mitzenmacher, "The power of two choices in randomized load balancing", 2001.
     TwoChoices,
-    /// A key always goes to the same instance, on a ring of 512 points for each instance (a lighter one has fewer). Who
-    /// joins takes keys from the others and who leaves gives its keys to them; no other key moves. That holds until the
-    /// heaviest weight passes a power of two, when points of all are counted anew. Shares are within about 5 % of their
-    /// ideal (one standard deviation, for the heaviest). O(log n), 8 KiB an instance, and a join or leave sorts the ring.
-    /// Source: Karger and others, "Consistent hashing and random trees", 1997.
+    /// Consistent hashing on a ring with up to 512 points per instance, depending on weight. Only the keys of a joining
+    /// or leaving instance move, unless the largest weight crosses a power of two, which rescales all points. Shares
+    /// are within about 5% of ideal (one standard deviation, for the heaviest instance). O(log n) and 8 KiB per
+    /// instance; a join or leave sorts the ring. Source: Karger and others, "Consistent hashing and random trees",
+    /// 1997.
     Ring,
-    /// The same, and nobody gets a call while it has 1 + `epsilon` times its share of those in flight; the key goes to the
-    /// next on the ring that has room. `epsilon` is from 0.01 to 10: the smaller, the more even and the more keys stray.
-    /// O(n). Source: Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", 2018.
+    /// Like `Ring`, but skips to the next instance while one has 1 + `epsilon` times its share of in-flight calls.
+    /// `epsilon` is from 0.01 to 10; smaller values balance better but displace more keys. O(n). Source: Mirrokni,
+    /// Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", 2018.
     BoundedRing { epsilon: f64 },
-    /// A key always goes to the same instance: to the one that scores highest for it. Shares are exactly by weight, and
-    /// only the keys of who joins, leaves or changes its weight move, always as few as possible. O(n), without memory.
-    /// Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998; weights by Schindelhauer
-    /// and Schomaker, "Weighted distributed hash tables", 2005.
+    /// Sends each key to the instance that scores highest for it. Shares follow weights exactly. A join, leave or
+    /// weight change moves the minimum number of keys, all to or from that instance. O(n), with no lookup table.
+    /// Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998; weights by
+    /// Schindelhauer and Schomaker, "Weighted distributed hash tables", 2005.
     Rendezvous,
 }
 
@@ -62,25 +62,25 @@ impl Method {
     }
 }
 
-/// What a method does, on a set that others keep. Both sets of an update are in the order of ids.
+/// Implements a method over a set that the caller owns. Sets are sorted by ID.
 pub(super) trait Chooser: Send {
-    /// `members` take the place of `former`.
+    /// Replaces `former` with `members`.
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng);
 
-    /// Where in the set the one is that takes the next call; `None` if nobody can. `place` is the key's hash, or by chance
-    /// if there is no key.
+    /// Returns the index of the chosen instance, or `None` if none is eligible. `place` is the key's hash, or random if
+    /// there is no key.
     fn pick(&mut self, candidates: &Candidates<'_>, place: u64, rng: &mut SmallRng) -> Option<usize>;
 }
 
-/// The set of the last update, and who of it has tried the call already.
+/// The current instances, and those already tried for this call.
 pub(super) struct Candidates<'a> {
     pub(super) members: &'a [Member],
-    /// Places in the set, each once, in rising order.
+    /// Unique indices into `members`, ascending.
     pub(super) tried: &'a [usize],
 }
 
 impl Candidates<'_> {
-    /// Those that may get the call, with their places.
+    /// Returns the eligible instances with their indices.
     pub(super) fn free(&self) -> impl Iterator<Item = (usize, &Member)> {
         self.members.iter().enumerate().filter(|(place, _)| self.is_free(*place))
     }

@@ -1,29 +1,28 @@
-//! Choosing an instance for each call, and what keeps calls from making trouble worse.
+//! Client-side load balancing and overload protection.
 //!
-//! Discovery says who there is. A [`Balancer`] is told of it and picks one for each call; everything around it is a plain
-//! struct of its own, to be used or left. Nothing here knows a clock, a socket or a thread: time is handed in, and chance
-//! comes from a seed.
+//! A [`Balancer`] takes instances from discovery and picks one for each call. The other types are independent and
+//! optional. This module uses no clock, socket or thread: callers pass the time and a random seed.
 //!
-//! # Which method
+//! # Choosing a method
 //!
-//! | what you have | take |
+//! | Workload | Method |
 //! |---|---|
-//! | calls that any instance can answer | [`Method::TwoChoices`]: evens out slow calls and slow instances, and is the one to begin with |
-//! | calls that all cost the same, instances alike | [`Method::RoundRobin`] |
-//! | the same with instances of different size, few calls | [`Method::SmoothWeighted`]: exact, and without bursts |
-//! | very many clients with few calls each | [`Method::Random`], [`Method::WeightedRandom`]: no order in which they could agree |
-//! | instances that cache or hold something for a key | [`Method::Rendezvous`] up to some hundred instances, [`Method::Ring`] for more |
-//! | the same, with keys that are much hotter than others | [`Method::BoundedRing`] |
-//! | calls between zones that are slow or cost money | any of them by [`Balancer::nearest_zone`] |
+//! | Any instance can serve any call | [`Method::TwoChoices`]: evens out slow calls and instances; a good default |
+//! | Uniform calls and instances | [`Method::RoundRobin`] |
+//! | Few uniform calls, instances of different sizes | [`Method::SmoothWeighted`]: exact, without bursts |
+//! | Many clients with few calls each | [`Method::Random`], [`Method::WeightedRandom`]: clients cannot synchronize |
+//! | Instances hold per-key state | [`Method::Rendezvous`] up to a few hundred instances, then [`Method::Ring`] |
+//! | Per-key state with hot keys | [`Method::BoundedRing`] |
+//! | Cross-zone calls are slow or expensive | Any method with [`Balancer::nearest_zone`] |
 //!
-//! | trouble | answer |
+//! | Problem | Remedy |
 //! |---|---|
-//! | one instance fails, though its health check does not | [`Outliers`] |
-//! | a whole service fails, and callers wait for it | [`CircuitBreaker`] |
-//! | retries multiply the load of a service that has too much already | [`RetryBudget`] |
-//! | a few calls take far longer than most | [`HedgeDelay`], paid for from the budget |
+//! | An instance fails calls but passes its health check | [`Outliers`] |
+//! | Callers wait on a failed service | [`CircuitBreaker`] |
+//! | Retries amplify an overload | [`RetryBudget`] |
+//! | High tail latency | [`HedgeDelay`], charged to the retry budget |
 //!
-//! # Life of a call
+//! # Example
 //!
 //! ```
 //! use std::time::{Duration, Instant};
@@ -55,18 +54,18 @@
 //! ```
 //!
 //! *Invariants*
-//! - Nobody is picked who is unhealthy, has weight 0 or was tried already (`nobody_is_picked_who_may_not_be`).
-//! - A call is in flight from its pick until that is dropped, over any number of updates (`calls_in_flight_outlive_updates`).
-//! - The same key and the same set give the same instance in every process, for ever: hashes are XXH64, and what is
-//!   computed from them is exact to the last bit (`golden_places`). [`Method::Ring`] and [`Method::Rendezvous`] are written
-//!   down where they are made.
-//! - Who joins or leaves moves no key between others (`only_keys_of_who_joins_or_leaves_move`).
-//! - All memory is bounded by the last update, which names at most [`MAX_INSTANCES`]; what is known of calls is a fixed
-//!   number of counts.
-//! - No input makes it panic: settings out of range and sets that contradict themselves are errors
-//!   (`bad_input_is_refused`), and time that stands still or goes back is time that has not passed.
 //!
-//! *Not here*: finding instances, connections, timeouts, and the decision whether a call may be repeated.
+//! - An unhealthy, zero-weight or already tried instance is never picked (`nobody_is_picked_who_may_not_be`).
+//! - A call is in flight until its pick is dropped, across any updates (`calls_in_flight_outlive_updates`).
+//! - The same key and set give the same instance in every process and version: hashes are XXH64 and arithmetic is
+//!   bit-exact (`golden_places`). [`Method::Ring`] and [`Method::Rendezvous`] are specified next to their
+//!   implementations.
+//! - A join or leave moves no key between other instances (`only_keys_of_who_joins_or_leaves_move`).
+//! - Memory is bounded by the last update, which has at most [`MAX_INSTANCES`]. Call statistics have a fixed size.
+//! - No input causes a panic. Invalid settings and sets are errors (`bad_input_is_refused`), and time that goes
+//!   backwards counts as no elapsed time.
+//!
+//! Discovery, connections, timeouts and deciding whether a call is retryable are handled elsewhere.
 
 mod balancer;
 mod breaker;

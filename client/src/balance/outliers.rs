@@ -8,32 +8,32 @@ use super::{
     instance::Instance,
 };
 
-/// A success rate must be so far below the mean to count as an outlier, however alike the others are: where all but one
-/// never fail, one failure in a thousand would be many deviations off.
+/// Minimum distance of an outlier's success rate below the mean. If other instances never fail, one failure in a
+/// thousand would otherwise be many deviations off.
 const MIN_GAP: f64 = 0.05;
 
-/// When [`Outliers`] ejects an instance, and for how long. The defaults are Envoy's, but for `max_share` and
-/// `min_instances`, which say why.
+/// Controls when [`Outliers`] ejects an instance, and for how long. The defaults match Envoy, except `max_share` and
+/// `min_instances`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OutlierSettings {
-    /// So many failures without a success between them eject an instance at once. At least 1.
+    /// Consecutive failures that eject an instance immediately. At least 1.
     pub consecutive_failures: u32,
     /// How often success rates are compared. At least a millisecond.
     pub interval: Duration,
-    /// Only instances with so many calls in an interval are compared. At least 1.
+    /// Calls that an instance needs in an interval to be compared. At least 1.
     pub min_calls: u32,
-    /// Rates are compared only if there are so many to compare. One bad instance among n is never more than (n − 1) / √n
-    /// deviations below the mean, which is less than 1.9 for five.
+    /// Minimum instances needed to compare rates. One bad instance among n is at most (n − 1) / √n deviations below the
+    /// mean, which is less than 1.9 for five.
     pub min_instances: usize,
-    /// An instance is ejected if its success rate is so many standard deviations below the mean of all. From 0 to 100.
+    /// Standard deviations below the mean success rate at which an instance is ejected. From 0 to 100.
     pub deviations: f64,
-    /// How long the first ejection lasts. Each further one lasts so much longer, and each interval without one takes that
-    /// back.
+    /// Duration of the first ejection. Each further ejection adds this much, and each interval without one subtracts
+    /// it.
     pub ejection: Duration,
-    /// No ejection lasts longer.
+    /// Maximum duration of an ejection.
     pub max_ejection: Duration,
-    /// At most this share of the instances is ejected at a time, from 0 to 1, rounded down. Half of them, where Envoy has a
-    /// tenth: of three instances a tenth would be none.
+    /// Maximum fraction of instances ejected at once, from 0 to 1, rounded down. Defaults to 0.5, because Envoy's 0.1
+    /// would eject none of three instances.
     pub max_share: f64,
 }
 
@@ -52,20 +52,20 @@ impl Default for OutlierSettings {
     }
 }
 
-/// Takes instances out that fail while others do not, and lets them back in after a while.
+/// Temporarily ejects instances that fail more than the others.
 ///
-/// It stands between discovery and the balancer: `balancer.update(outliers.update(&discovered, now))`. That line is due
-/// whenever discovery names another set, and whenever [`record`](Self::record) or [`sweep`](Self::sweep) says so. Never
-/// more than `max_share` of those that could be picked are ejected, so that trouble that all have, or that is the
-/// client's own, does not leave it without anybody.
+/// Run `balancer.update(outliers.update(&discovered, now))` whenever the discovered set changes, or
+/// [`record`](Self::record) or [`sweep`](Self::sweep) returns true. At most `max_share` of the eligible instances are
+/// ejected, so that a service-wide or client-side fault does not eject them all.
 ///
-/// O(log n) for a call, O(n) for one that may eject, O(n log n) for an update or a sweep; it remembers only instances of the last update.
+/// O(log n) per call, O(n) for a call that may eject, and O(n log n) per update or sweep. Only instances in the last
+/// update are tracked.
 ///
 /// Source: Envoy, "outlier detection".
 #[derive(Debug)]
 pub struct Outliers {
     settings: OutlierSettings,
-    /// Who could be picked, if it were not for us.
+    /// Instances that are eligible unless ejected.
     records: BTreeMap<String, Record>,
     /// When rates were last compared.
     compared: Instant,
@@ -74,10 +74,10 @@ pub struct Outliers {
 #[derive(Debug)]
 struct Record {
     standing: Standing,
-    /// The next ejection lasts so many times `ejection`, and once more.
+    /// The next ejection lasts `(ejections + 1) * ejection`.
     ejections: u32,
     failures_in_a_row: u32,
-    /// Of this interval.
+    /// Calls in the current interval.
     calls: u32,
     successes: u32,
 }
@@ -89,7 +89,7 @@ enum Standing {
 }
 
 impl Outliers {
-    /// Knows nobody yet.
+    /// Creates a detector with no instances.
     pub fn new(settings: OutlierSettings, now: Instant) -> Result<Self, Error> {
         let OutlierSettings { consecutive_failures, interval, min_calls, deviations, max_share, .. } = settings;
         check("consecutive_failures", f64::from(consecutive_failures), 1.0..=f64::from(u32::MAX))?;
@@ -100,9 +100,8 @@ impl Outliers {
         Ok(Self { settings, records: BTreeMap::new(), compared: now })
     }
 
-    /// Learns who there is, and returns the same set for the balancer, with those that are ejected as unhealthy. Hand in
-    /// what discovery said, not what this returned: who is unhealthy without us, or gone, is forgotten and comes back with
-    /// a clean record.
+    /// Sets the instances, and returns them with ejected ones marked unhealthy. Pass the set from discovery, not an
+    /// earlier result: unhealthy or absent instances lose their history.
     pub fn update(&mut self, discovered: &[Instance], now: Instant) -> Vec<Instance> {
         let mut former = std::mem::take(&mut self.records);
         for instance in discovered.iter().filter(|instance| instance.healthy && instance.weight > 0) {
@@ -115,10 +114,10 @@ impl Outliers {
         marked.map(|one| Instance { healthy: one.healthy && !is_ejected(&one.id), ..one }).collect()
     }
 
-    /// Tells how a call ended. True if that ejected the instance: the balancer must be updated.
+    /// Records a call's outcome. Returns true if the instance was ejected and the balancer needs an update.
     #[must_use = "the balancer must be told of an ejection"]
     pub fn record(&mut self, id: &str, success: bool, now: Instant) -> bool {
-        // Calls that began before the ejection are still ending.
+        // Ignore calls that started before the ejection.
         let Some(record) = self.records.get_mut(id).filter(|record| !record.is_ejected()) else { return false };
         record.calls = record.calls.saturating_add(1);
         record.successes = record.successes.saturating_add(u32::from(success));
@@ -126,8 +125,8 @@ impl Outliers {
         record.failures_in_a_row >= self.settings.consecutive_failures && self.eject(id, now)
     }
 
-    /// Lets those back in whose time is over, and compares success rates when an interval has passed. To be called about
-    /// every second. True if somebody came or went: the balancer must be updated.
+    /// Ends expired ejections, and compares success rates once per interval. Call about every second. Returns true if
+    /// the balancer needs an update.
     #[must_use = "the balancer must be told who came back"]
     pub fn sweep(&mut self, now: Instant) -> bool {
         let mut changed = self.release(now);
@@ -147,7 +146,7 @@ impl Outliers {
         changed
     }
 
-    /// Whose success rate is an outlier, the worst first.
+    /// Returns the instances with outlying success rates, worst first.
     fn below_the_others(&self) -> Vec<String> {
         let compared = self.records.iter().filter(|(_, record)| record.calls >= self.settings.min_calls);
         let mut rates = compared
@@ -165,7 +164,7 @@ impl Outliers {
         rates.into_iter().map(|(_, id)| id.clone()).collect()
     }
 
-    /// How many may be ejected at a time.
+    /// Returns the maximum number of simultaneous ejections.
     fn most(&self) -> usize {
         (self.settings.max_share * self.records.len() as f64) as usize
     }
@@ -174,7 +173,7 @@ impl Outliers {
         self.records.values().filter(|record| record.is_ejected()).count()
     }
 
-    /// Ejects one if the share allows it.
+    /// Ejects an instance if `max_share` allows it.
     fn eject(&mut self, id: &str, now: Instant) -> bool {
         if self.ejected() >= self.most() {
             return false;
@@ -183,14 +182,14 @@ impl Outliers {
         let OutlierSettings { ejection, max_ejection, .. } = self.settings;
         let ejections = record.ejections.saturating_add(1);
         let lasts = ejection.saturating_mul(ejections).min(max_ejection);
-        // Not counted on at the maximum, or it would take as long to be forgiven as it took to get there.
+        // Stop counting at the maximum, so that the penalty decays in bounded time.
         record.ejections = if lasts < max_ejection { ejections } else { record.ejections };
         record.standing = Standing::Ejected { since: now, lasts };
         (record.failures_in_a_row, record.calls, record.successes) = (0, 0, 0);
         true
     }
 
-    /// Lets those in whose time is over, and those that are out longest where too many are since others left.
+    /// Ends expired ejections, and also the oldest ones if the set has shrunk and too many are ejected.
     fn release(&mut self, now: Instant) -> bool {
         let before = self.ejected();
         let back = Standing::In { since: now };

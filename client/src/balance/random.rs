@@ -5,8 +5,8 @@ use super::{
     method::{Candidates, Chooser},
 };
 
-/// Sums of weights: the range of a place in the set ends where its sum does, and whoever's range a drawn number is in gets
-/// the call.
+/// Prefix sums of weights. Each index owns the range that ends at its sum, and is picked when a random number falls in
+/// it.
 #[derive(Default)]
 struct CumulativeWeights {
     ends: Vec<u64>,
@@ -29,8 +29,7 @@ impl CumulativeWeights {
         self.ends[place] - self.start(place)
     }
 
-    /// A place by weight, as if those in `without`, which rise, were not there: the number is drawn from what is left, and
-    /// jumps over their ranges.
+    /// Samples an index by weight, skipping the ranges of the indices in `without`, which must be ascending.
     fn draw(&self, without: &[usize], rng: &mut SmallRng) -> Option<usize> {
         let left = self.ends.last()? - without.iter().map(|place| self.weight(*place)).sum::<u64>();
         if left == 0 {
@@ -87,8 +86,7 @@ impl Chooser for TwoChoices {
         without.insert(without.partition_point(|place| *place < first), first);
         let Some(second) = self.weights.draw(&without, rng) else { return Some(first) };
         let [a, b] = [first, second].map(|place| &candidates.members[place]);
-        // Calls for each unit of weight, without dividing. Of equals the first stays, so that an idle service is used by
-        // weight.
+        // Compare calls per weight without dividing. Ties go to the first, so an idle service is used by weight.
         let second_has_fewer = b.in_flight() * a.open_weight() < a.in_flight() * b.open_weight();
         Some(if second_has_fewer { second } else { first })
     }

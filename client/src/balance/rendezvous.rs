@@ -6,9 +6,9 @@ use super::{
 };
 use crate::hash::{fraction, ln, xxh64};
 
-/// With u = XXH64 of the key's hash (eight bytes, little endian) with the seed XXH64 of the id, as a fraction, an instance
-/// of weight w scores −w / ln u. The highest score is that of an instance with a chance of exactly its share of weight,
-/// and no other instance has a part in it.
+/// An instance of weight w scores −w / ln u, where u is XXH64 of the key's hash (eight bytes, little endian), seeded
+/// with XXH64 of the ID, as a fraction. Scores are independent, and an instance wins with probability equal to its
+/// share of the weight.
 #[derive(Default)]
 pub(super) struct Rendezvous {
     /// Hashes of the ids.

@@ -6,16 +6,16 @@ use super::{
 };
 use crate::hash::xxh64;
 
-/// Points of the heaviest instance. The share of who has p points is off by one part in √p: 4.4 % here. It can never
-/// change: clients with another number would disagree.
+/// Maximum points per instance. With p points, a share deviates by 1/√p: 4.4% here. Never change this, or client
+/// versions will disagree.
 const POINTS: u64 = 512;
 
-/// Point j of an instance is at XXH64 of its id with the seed j. A key is at XXH64 of itself with the seed 0, and belongs
-/// to the first point at or after it, or to the first of all.
+/// Point j of an instance is XXH64 of its ID with seed j. A key hashes with XXH64 and seed 0, and belongs to the first
+/// point at or after it, wrapping around.
 pub(super) struct Ring {
     epsilon: Option<f64>,
-    /// Where a point is, and whose it is by its place in the set. Sorted. Unhealthy instances keep their points, which are
-    /// passed over: what changes most often costs nothing here.
+    /// Sorted (position, instance index) pairs. Unhealthy instances keep their points and are skipped, so frequent
+    /// health changes need no rebuild.
     points: Vec<(u64, u32)>,
 }
 
@@ -28,15 +28,15 @@ impl Ring {
         Self { epsilon: Some(epsilon), points: Vec::new() }
     }
 
-    /// Who may get another call: whoever has less than 1 + ε times its share of the calls, this one counted. Somebody always
-    /// does: if all had as much, there would be more calls than there are.
+    /// Returns a predicate for instances below 1 + ε times their share of calls, including this call. At least one
+    /// always qualifies, because the limits sum to more than the total.
     fn has_room(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
         let counted = if self.epsilon.is_some() { members } else { &[] };
         let open = counted.iter().filter(|member| member.open_weight() > 0);
         let (calls, weight) =
             open.fold((1, 0), |(calls, weight), member| (calls + member.in_flight(), weight + member.open_weight()));
         let most = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
-        // Multiplied out, as a quotient that is rounded up would let one call too many in.
+        // Cross-multiply, because rounding a quotient up would admit one call too many.
         move |member| ((member.in_flight() * weight) as f64) < most * member.open_weight() as f64
     }
 }
@@ -47,8 +47,8 @@ impl Chooser for Ring {
         if former.len() == members.len() && former.iter().zip(members).all(same) {
             return;
         }
-        // Counted by the power of two above the heaviest weight and not by the sum of weights, or each join would change how
-        // many points the others have.
+        // Scale by the largest weight, rounded up to a power of two. Scaling by the sum would change every instance's
+        // points on each join.
         let heaviest = members.iter().map(|member| u64::from(member.weight)).max().unwrap_or(0);
         let unit = heaviest.next_power_of_two();
         let count = |weight: u32| if weight == 0 { 0 } else { (POINTS * u64::from(weight) / unit).max(1) };
@@ -62,7 +62,7 @@ impl Chooser for Ring {
 
     fn pick(&mut self, candidates: &Candidates<'_>, place: u64, _rng: &mut SmallRng) -> Option<usize> {
         let has_room = self.has_room(candidates.members);
-        // Asked first, so that nobody walks round the ring for nothing.
+        // Avoid a full walk of the ring when no instance is eligible.
         candidates.free().find(|(_, member)| has_room(member))?;
         let start = self.points.partition_point(|(point, _)| *point < place);
         let mut onwards = self.points[start..].iter().chain(&self.points[..start]).map(|(_, owner)| *owner as usize);

@@ -5,7 +5,7 @@ use super::{
     method::{Candidates, Chooser},
 };
 
-/// Whose turn is next. The first turn is by chance, or all clients that start together would begin with one instance.
+/// Starts at a random index, so that clients that start together do not all pick the same instance.
 #[derive(Default)]
 pub(super) struct RoundRobin {
     next: usize,
@@ -14,7 +14,7 @@ pub(super) struct RoundRobin {
 impl Chooser for RoundRobin {
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
         self.next = match former.get(self.next) {
-            // If it left, the turn is its successor's.
+            // If the next instance was removed, use its successor.
             Some(next) => members.partition_point(|member| member.id() < next.id()),
             None => rng.random_range(0..members.len().max(1)),
         };

@@ -5,14 +5,14 @@ use super::{
     method::{Candidates, Chooser},
 };
 
-/// At most so many turns are passed over at the start: enough to spread clients, and little work for a large set.
+/// Maximum picks skipped at start: enough to spread clients, and cheap for a large set.
 const MAX_SKIPPED: usize = 256;
 
-/// nginx's smooth weighted round-robin: with each call every instance gains its weight, the richest takes the call, and
-/// pays for it what all gained together. The sum never changes.
+/// nginx's smooth weighted round-robin. On each call, every instance gains its weight in credit; the one with the most
+/// is picked and loses the total gained. The sum is constant.
 #[derive(Default)]
 pub(super) struct SmoothWeighted {
-    /// What each member of the set has. Below the sum of weights times the number of members, which fits by far.
+    /// Credit per instance. Bounded by the total weight times the instance count, so it cannot overflow.
     credits: Vec<i64>,
 }
 
@@ -20,7 +20,7 @@ impl Chooser for SmoothWeighted {
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng) {
         let total = |members: &[Member]| members.iter().map(Member::open_weight).sum::<u64>();
         let (before, now) = (total(former), total(members));
-        // Credit is worth what it is compared to the weights: with a heavy instance gone, the others would wait for as many
+        // Rescale credit to the new total weight. Otherwise, after a heavy instance left, others would wait for as many
         // calls as it used to get.
         let scaled = |credit: i64| (i128::from(credit) * i128::from(now) / i128::from(before.max(1))) as i64;
         let kept = |member: &Member| {
@@ -28,15 +28,14 @@ impl Chooser for SmoothWeighted {
             Some(scaled(self.credits[place]))
         };
         let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
-        // Who left took its credit with it. The others share the difference, so that the sum stays near 0, where a newcomer
-        // begins.
+        // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
         let open = members.iter().filter(|member| member.open_weight() > 0).count() as i64;
         let sum = credits.iter().zip(members).filter(|(_, member)| member.open_weight() > 0).map(|(credit, _)| credit);
         let surplus = sum.sum::<i64>() / open.max(1);
         credits.iter_mut().for_each(|credit| *credit -= surplus);
         self.credits = credits;
         if before == 0 {
-            // Clients that start together would all begin with the heaviest instance. Envoy passes over turns too.
+            // Skip a few picks, as Envoy does, so that clients do not all start with the heaviest instance.
             let candidates = Candidates { members, tried: &[] };
             for _ in 0..rng.random_range(0..members.len().clamp(1, MAX_SKIPPED)) {
                 self.turn(&candidates);

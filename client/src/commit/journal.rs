@@ -1,4 +1,4 @@
-//! The log of a coordinator: `open/ID` says how far something is, `runs/ID`, on a lease, who drives it.
+//! A coordinator's journal. `open/ID` holds an operation's progress, and the leased key `runs/ID` marks its owner.
 
 use conclave_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use serde::{Serialize, de::DeserializeOwned};
@@ -9,24 +9,24 @@ use crate::{
     txn,
 };
 
-/// Beyond so many unfinished ones no other is begun; those that begin at one moment may pass it together.
+/// Limit on unfinished operations. Concurrent starts may exceed it.
 const MAX_OPEN: u32 = 1_000;
-/// Of a first record. It is written anew with each step.
+/// Maximum size of the initial record, which every step rewrites.
 const MAX_BYTES: usize = 256 << 10;
 const REMEMBER_MS: u64 = 86_400_000;
-/// Before what was blocked is tried again.
+/// Delay before retrying a blocked operation.
 const AGAIN_MS: u64 = 1_000;
 
-/// A transaction or a saga that has not come to its end.
+/// An unfinished transaction or saga.
 #[derive(Clone, Debug, Serialize)]
 pub struct Unfinished<T> {
     pub id: String,
-    /// A session is at it. Otherwise it waits for `recover`.
+    /// Whether a session is running it. If not, it needs `recover`.
     pub is_driven: bool,
     pub state: T,
 }
 
-/// By id, what came of each that nobody drove.
+/// The ID and outcome of each recovered operation.
 pub type Recovered<T> = Vec<(String, Result<T, Error>)>;
 
 #[derive(Clone)]
@@ -38,21 +38,22 @@ pub(super) enum Found<T> {
     Finished(T),
 }
 
-/// The right to drive one. Dropped, it is given back.
+/// Ownership of one operation, released on drop.
 pub(super) struct Entry {
     home: Home,
     id: String,
     nonce: String,
-    /// When it was begun, and when it was taken.
+    /// The revision at which the operation began. `token` is the revision of this claim.
     begun: i64,
     pub(super) token: i64,
     is_held: bool,
-    /// Keeps a request for it from being done after it was given up: nobody would drive it, and nobody else could.
+    /// Writes that invalidate an abandoned claim request. A late claim would block the operation with no task running
+    /// it.
     unanswered: Vec<RequestOp>,
 }
 
 impl Journal {
-    /// Begins it with `first`, unless it was begun.
+    /// Claims the operation, creating it from `first` if it is new.
     pub(super) async fn take<T: Serialize + DeserializeOwned>(
         &self,
         lease: &dyn Lease,
@@ -87,7 +88,7 @@ impl Journal {
         let is_meant = txn::none_written_after(void, revision);
         let conditions =
             vec![txn::written_at(open.key, seen), txn::written_at(runs, 0), remembered.is_new(id), is_meant];
-        // From here on there may be something to give back.
+        // Create the guard first, so that a cancelled claim is released.
         let mut entry =
             Entry { home: home.clone(), id: id.to_owned(), nonce, begun: 0, token: 0, is_held: true, unanswered };
         let taken = home.write(conditions, writes).await?;
@@ -112,13 +113,13 @@ impl Journal {
         }
     }
 
-    /// The ids of those that nobody drives.
+    /// Returns the IDs of operations with no owner.
     pub(super) async fn left(&self) -> Result<Vec<String>, Error> {
         let all = self.unfinished::<serde::de::IgnoredAny>().await?;
         Ok(all.into_iter().filter(|one| !one.is_driven).map(|one| one.id).collect())
     }
 
-    /// Comes back when there are some. It looks no more than once a second, and not at all while nothing happens.
+    /// Waits until an operation has no owner. Checks at most once a second, and only after a change.
     pub(super) async fn until_left(&self, lease: &dyn Lease) -> Result<(), Error> {
         let home = &self.0;
         loop {
@@ -133,7 +134,7 @@ impl Journal {
 }
 
 impl Entry {
-    /// For other systems. An id that was forgotten and is used again has another.
+    /// Returns a name for external systems, unique even if an expired ID is reused.
     pub(super) fn name(&self) -> String {
         format!("{}/{}@{}", self.home.name, self.id, self.begun)
     }
@@ -142,7 +143,7 @@ impl Entry {
         self.write(vec![txn::put(self.key("open").key, encode(state))]).await
     }
 
-    /// For somebody who comes later.
+    /// Saves the state and releases ownership for later recovery.
     pub(super) async fn leave(self, state: &impl Serialize) -> Result<(), Error> {
         let noted = txn::put(self.key("open").key, encode(state));
         self.end(vec![noted]).await

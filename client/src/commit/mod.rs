@@ -1,14 +1,15 @@
-//! Work over several systems that is done in all of them or in none, whoever dies when.
+//! All-or-nothing operations across several systems, tolerating crashes at any point.
 //!
-//! | | asks of each system | others see | when one is away |
+//! | | Each system must | Changes are visible | If a system is down |
 //! |---|---|---|---|
-//! | [`TwoPhase`] | to promise, and to hold locks until it is told | nothing before it is decided | it is aborted, or told later |
-//! | [`Saga`] | steps that may be repeated, and undone | each step at once | it is tried again, then undone |
+//! | [`TwoPhase`] | prepare, and hold locks until the decision | after the decision | abort, or notify it later |
+//! | [`Saga`] | offer idempotent, reversible steps | after each step | retry, then undo |
 //!
 //! *Invariants*
-//! - What is about to be done stands in the store before it is done, so any process can go on with it.
-//! - One session at a time drives a transaction or a saga, and only that one can write what became of it.
-//! - An id is run once: who asks again within a day is told the outcome.
+//!
+//! - Each action is logged before it runs, so any process can resume it.
+//! - One session at a time owns a transaction or saga, and only the owner can record its outcome.
+//! - An ID runs once. Repeating it within a day returns the original outcome.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
@@ -31,7 +32,7 @@ pub use StepError as Setback;
 #[deprecated(note = "renamed to `SagaRecord`")]
 pub type Story = SagaRecord;
 
-/// What others said, as it is kept in the store.
+/// Truncates an external error message for storage.
 fn brief(words: &str) -> String {
     words.chars().take(256).collect()
 }

@@ -1,20 +1,20 @@
-//! What takes part in a transaction.
+//! Transaction participants.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::store::BoxFuture;
 
-/// How far a transaction is, at a participant or in the coordinator's log.
+/// The state of a transaction at a participant or in the coordinator's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// Nothing is promised; a participant may not have heard of it.
+    /// Not yet prepared. A participant may not know the transaction.
     #[default]
     Begun,
-    /// The participant can commit, and can abort, whatever happens to it.
+    /// The participant can either commit or abort, even after a crash.
     Prepared,
-    /// Of three phases: it knows that all are prepared.
+    /// Three-phase commit only: all participants are known to be prepared.
     Precommitted,
     Committed,
     Aborted,
@@ -26,7 +26,7 @@ impl Stage {
         matches!(self, Self::Committed | Self::Aborted)
     }
 
-    /// Where a participant stands that stood here, and is told to go there.
+    /// Returns `goal` if the transition to it is allowed, and `self` otherwise.
     #[must_use]
     pub fn towards(self, goal: Self) -> Self {
         match (self, goal) {
@@ -37,28 +37,29 @@ impl Stage {
     }
 }
 
-/// A database, or whatever else can keep a promise. Errors are words for people.
+/// A database or other system that can prepare transactions. Errors are human-readable messages.
 ///
-/// What it answers must be durable. It must remember final stages for longer than a transaction may stay unfinished: by them it refuses
-/// a `prepare` that the abort has overtaken, and answers a coordinator that asks twice.
+/// Every reported stage must be durable. Final stages must be kept for longer than a transaction can stay unfinished,
+/// in order to reject a `prepare` that arrives after the abort and to handle repeated requests.
 pub trait Participant: Send + Sync {
-    /// Its vote: from [`Stage::Begun`] to [`Stage::Prepared`], or an error.
+    /// Votes yes by moving from [`Stage::Begun`] to [`Stage::Prepared`], or no by returning an error.
     fn prepare<'a>(&'a self, id: &'a str, work: &'a Value) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Goes [towards](Stage::towards) a stage in one step, and says where it stands then. With [`Stage::Begun`] it only says so.
+    /// Moves atomically [towards](Stage::towards) `goal` and returns the resulting stage. With [`Stage::Begun`], only
+    /// returns the stage.
     fn advance<'a>(&'a self, id: &'a str, goal: Stage) -> BoxFuture<'a, Result<Stage, String>>;
 }
 
-/// The time-out rule of three-phase commit (Skeen, *Nonblocking Commit Protocols*, 1981), for participants that hear of no coordinator:
-/// those who reach each other commit if one of them is precommitted, and abort otherwise. Only for transactions of
+/// Applies the timeout rule of three-phase commit (Skeen, *Nonblocking Commit Protocols*, 1981) when the coordinator is
+/// unreachable. The reachable participants commit if one is precommitted, and abort otherwise. Requires
 /// [`three_phases`](super::TwoPhaseOptions::three_phases).
 ///
-/// **It is right only if the coordinator, and each participant that is left out, has stopped.** If they are merely cut off, two sides may
-/// decide differently; recovery then reports [`Error::Split`](crate::Error::Split). So it does, rarely, when all who knew the decision
-/// stopped together.
+/// **This is safe only if the coordinator and all omitted participants have stopped.** In a partition, the two sides
+/// may decide differently, and recovery reports [`Error::Split`](crate::Error::Split). Rarely, that also happens when
+/// all processes that knew the decision stop together.
 ///
 /// # Errors
-/// If one of them fails meanwhile: ask again, without it.
+/// Fails if a participant fails. Retry without that participant.
 pub async fn time_out(id: &str, reachable: &[&dyn Participant]) -> Result<Stage, String> {
     let mut stages = Vec::new();
     for participant in reachable {

@@ -1,4 +1,4 @@
-//! Steps that are all done, or undone from the last to the first (Garcia-Molina and Salem, *Sagas*, 1987).
+//! Sagas: steps that either all complete or are undone in reverse order (Garcia-Molina and Salem, *Sagas*, 1987).
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,16 +15,16 @@ use crate::{
 };
 
 const RECIPE: &str = "saga";
-/// So that the outputs of all steps fit into one request.
+/// Small enough for the outputs of all steps to fit in one request.
 const MAX_OUTPUT_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SagaOptions {
-    /// Of each step, those in which the process died among them; 5 by default.
+    /// Maximum attempts per step, including those interrupted by a crash. Defaults to 5.
     pub attempts: u32,
-    /// Before the second attempt, doubled for each of the next ten; 100 ms.
+    /// Delay before the second attempt, doubled for each of the next ten. Defaults to 100 ms.
     pub pause: Duration,
-    /// For each attempt; 30 s.
+    /// Timeout per attempt. Defaults to 30 s.
     pub patience: Duration,
 }
 
@@ -34,46 +34,47 @@ impl Default for SagaOptions {
     }
 }
 
-/// Why a step was not done.
+/// An error from a saga step.
 #[derive(Clone, Debug)]
 pub enum StepError {
-    /// Another attempt may do.
+    /// A transient error; a retry may succeed.
     Passing(String),
     Final(String),
 }
 
-/// What a step is given.
+/// The inputs to a step.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// The same in each attempt of this step of this saga, and in its undoing: the idempotency key for the other system.
+    /// Idempotency key for the external system, shared by all attempts of this step and its undo.
     pub key: String,
-    /// Higher for each process that goes on with the saga.
+    /// Fencing token, which increases each time a process resumes the saga.
     pub token: i64,
     pub input: &'a Value,
-    /// Of the steps that were done.
+    /// Outputs of the completed steps.
     pub outputs: &'a [Value],
 }
 
-/// Both may be called more than once.
+/// A saga step. Both methods may be called more than once.
 pub trait Step: Send + Sync {
-    /// Its output, 16 KiB at most, is kept for later steps and for undoing.
+    /// Runs the step. Its output, at most 16 KiB, is stored for later steps and for undo.
     fn run<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<Value, StepError>>;
 
-    /// Also called for the step that failed, of which nobody knows how far it came. A `run` that arrives afterwards must do nothing.
+    /// Undoes the step. Also called for the failed step, which may have partly run. A `run` that arrives afterwards
+    /// must do nothing.
     fn undo<'a>(&'a self, context: &'a Context<'a>) -> BoxFuture<'a, Result<(), StepError>>;
 }
 
-/// What the log says of a saga.
+/// The logged state of a saga.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SagaRecord {
     pub steps: Vec<String>,
     pub input: Value,
     pub outputs: Vec<Value>,
-    /// Why it is undone. None: it goes forward, or is done.
+    /// The reason for rollback, or `None` if the saga is progressing or has succeeded.
     pub failure: Option<String>,
     /// How many steps are still to be undone.
     pub to_undo: usize,
-    /// Of the present step, and how the last of them ended.
+    /// Attempts of the current step. `setback` holds the last error.
     pub attempts: u32,
     pub setback: String,
 }
@@ -85,7 +86,7 @@ impl SagaRecord {
     }
 }
 
-/// A kind of saga. Any number of processes may have one of the same name. One that was begun keeps the steps that it had.
+/// A saga definition, which processes can share by name. A started saga keeps its original list of steps.
 #[derive(Clone)]
 pub struct Saga {
     journal: Journal,
@@ -94,10 +95,10 @@ pub struct Saga {
 }
 
 impl Saga {
-    /// All keys below `name/` are its own.
+    /// Declares a saga, which owns all keys under `name/`.
     ///
     /// # Errors
-    /// [`Error::BadArgument`]; [`Error::Foreign`]; what any call may come to.
+    /// [`Error::BadArgument`], [`Error::Foreign`], or any request error.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: SagaOptions) -> Result<Self, Error> {
         require(options.attempts > 0, "a step needs an attempt")?;
         let home = Home::new(store, name);
@@ -105,10 +106,10 @@ impl Saga {
         Ok(Self { journal: Journal(home), options, steps: Vec::new() })
     }
 
-    /// What is under way or blocked, and why.
+    /// Lists running and blocked sagas with their state.
     ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<SagaRecord>>, Error> {
         let home = Home::new(store, name);
         home.settings::<Value>(RECIPE).await?;
@@ -136,10 +137,10 @@ impl Saga {
         self.drive(session, id, Some(SagaRecord { steps, input, ..SagaRecord::default() })).await
     }
 
-    /// Goes on with all that nobody drives.
+    /// Resumes all sagas that have no owner.
     ///
     /// # Errors
-    /// If the log cannot be read.
+    /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<SagaRecord>, Error> {
         let mut all = Vec::new();
         for id in self.journal.left().await? {
@@ -148,10 +149,10 @@ impl Saga {
         Ok(all)
     }
 
-    /// As [`TwoPhase::needs_recovery`](super::TwoPhase::needs_recovery).
+    /// Waits until a saga needs recovery, like [`TwoPhase::needs_recovery`](super::TwoPhase::needs_recovery).
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; what any call may come to.
+    /// [`Error::SessionLost`], or any request error.
     pub async fn needs_recovery(&self, session: &dyn Lease) -> Result<(), Error> {
         self.journal.until_left(session).await
     }
@@ -183,7 +184,7 @@ impl Saga {
         Ok(story)
     }
 
-    /// Does or undoes a step; none if that is given up.
+    /// Runs or undoes a step with retries. Returns `None` if it fails permanently.
     async fn attempts(
         &self,
         session: &dyn Lease,
@@ -197,7 +198,7 @@ impl Saga {
             if story.attempts > 0 {
                 store.pause(millis(self.options.pause) << (story.attempts - 1).min(10)).await;
             }
-            // Counted before: a step that kills each process does not do so for ever.
+            // Count the attempt first, so that a step that crashes the process is not retried forever.
             (story.attempts, story.setback) = (story.attempts + 1, "it did not come to an end".to_owned());
             entry.note(story).await?;
             let key = format!("{}/{name}", entry.name());

@@ -1,7 +1,8 @@
 //! A SQLite database as a participant.
 //!
-//! SQLite has no `PREPARE TRANSACTION`, and its locks end with the process. So a prepare runs the statements on trial, takes them back,
-//! and keeps their text; and while one is kept, triggers refuse all other writers. The commit runs them on the very same rows.
+//! SQLite has no `PREPARE TRANSACTION`, and its locks end with the process. Prepare therefore runs the statements,
+//! rolls them back and stores their text. Triggers then reject other writers, so that commit reruns the statements on
+//! the same rows.
 
 use std::{
     path::Path,
@@ -16,7 +17,7 @@ use crate::{locked, store::BoxFuture};
 
 type Tried<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// `work` is there until the stage is final.
+/// `work` is kept until the stage is final.
 const SCHEMA: &str = "
     PRAGMA synchronous = EXTRA;
     PRAGMA foreign_keys = ON;
@@ -24,28 +25,30 @@ const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS conclave_transactions_v1_ended ON conclave_transactions_v1 (ended);";
 const IN_DOUBT: &str = "SELECT id FROM conclave_transactions_v1 WHERE ended IS NULL";
 
-/// A database file that takes part in transactions, one at a time. Needs the feature `sqlite`.
+/// A SQLite database that participates in one transaction at a time. Requires the `sqlite` feature.
 ///
-/// Its work is a list of statements, each with its parameters: `[["UPDATE accounts SET balance = balance - ? WHERE name = ?", 5, "anna"]]`.
-/// It votes no if one fails or changes no row. They must do the same when they are run again: no `random()`, no time of day. Between prepare
-/// and commit others read what was before, and their writes fail; changes of the schema and of virtual tables are not held off. Outcomes are
-/// remembered for 30 days.
+/// Work is a list of statements with parameters: `[["UPDATE accounts SET balance = balance - ? WHERE name = ?", 5,
+/// "anna"]]`. The participant votes no if a statement fails or changes no row. Statements must be deterministic: no
+/// `random()` or current time. Between prepare and commit, other connections read the old data and their writes fail;
+/// changes to the schema and virtual tables are not blocked. Outcomes are kept for 30 days.
 #[derive(Clone)]
 pub struct Sqlite(Arc<Mutex<Connection>>);
 
 impl Sqlite {
+    /// Opens the database.
+    ///
     /// # Errors
-    /// If it is no database, or cannot be written.
+    /// Fails if the file is not a database or is not writable.
     pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
         let connection = Connection::open(path)?;
         connection.execute_batch(SCHEMA)?;
         Ok(Self(Arc::new(Mutex::new(connection))))
     }
 
-    /// The transaction for which it is locked.
+    /// Returns the prepared transaction that locks the database, if any.
     ///
     /// # Errors
-    /// The database's.
+    /// Any SQLite error.
     pub async fn in_doubt(&self) -> Result<Option<String>, String> {
         self.transact(in_doubt).await
     }
@@ -81,7 +84,7 @@ impl Participant for Sqlite {
             guard_tables(db)?;
             db.execute_batch("SAVEPOINT trial")?;
             execute(db, &work)?;
-            // These would be looked at only by the commit.
+            // Deferred constraints would otherwise be checked only at commit.
             let defers = db.prepare("SELECT 1 FROM sqlite_schema WHERE sql LIKE '%DEFERRED%'")?.exists([])?;
             if defers && db.prepare("PRAGMA foreign_key_check")?.exists([])? {
                 return Err("FOREIGN KEY constraint failed".into());

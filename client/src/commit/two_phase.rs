@@ -1,4 +1,4 @@
-//! Two-phase commit (Gray, 1978) whose log is replicated, so that a coordinator that dies blocks nobody for long.
+//! Two-phase commit (Gray, 1978) with a replicated log, so that a coordinator crash blocks participants only briefly.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,9 +18,9 @@ const RECIPE: &str = "two-phase";
 
 #[derive(Clone, Copy, Debug)]
 pub struct TwoPhaseOptions {
-    /// For each answer of a participant; 10 s by default.
+    /// Timeout for each participant response. Defaults to 10 s.
     pub patience: Duration,
-    /// One more round, after which participants may use [`time_out`](super::time_out).
+    /// Adds a precommit round, which lets participants use [`time_out`](super::time_out).
     pub three_phases: bool,
 }
 
@@ -30,14 +30,14 @@ impl Default for TwoPhaseOptions {
     }
 }
 
-/// What the log says of a transaction.
+/// The logged state of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     pub stage: Stage,
     pub participants: Vec<String>,
     /// Why it was aborted.
     pub why: String,
-    /// Who could not be told yet, and why. They hold their locks until a recovery reaches them.
+    /// Participants not yet notified, with the reason. They hold their locks until recovery reaches them.
     pub waiting: BTreeMap<String, String>,
 }
 
@@ -66,20 +66,20 @@ pub struct TwoPhase {
 }
 
 impl TwoPhase {
-    /// All keys below `name/` are its own.
+    /// Declares a coordinator, which owns all keys under `name/`.
     ///
     /// # Errors
-    /// [`Error::Foreign`]; what any call may come to.
+    /// [`Error::Foreign`], or any request error.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TwoPhaseOptions) -> Result<Self, Error> {
         let home = Home::new(store, name);
         home.declare(RECIPE, json!({}), None).await?;
         Ok(Self { journal: Journal(home), options, participants: BTreeMap::new() })
     }
 
-    /// What is under way or blocked, and on whom.
+    /// Lists running and blocked transactions, and the participants they wait for.
     ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<Transaction>>, Error> {
         let home = Home::new(store, name);
         home.settings::<Value>(RECIPE).await?;
@@ -92,13 +92,15 @@ impl TwoPhase {
         self
     }
 
-    /// Has each participant do its work, or none: the stage that comes back is final. For an id that is known it is that of the first time.
+    /// Runs the work on all participants or none. The returned stage is final. A repeated ID returns the original
+    /// outcome.
     ///
     /// # Errors
-    /// Nothing was begun: [`Error::NoSuch`] participant, [`Error::Full`], [`Error::BadArgument`]. Somebody else is at this id:
-    /// [`Error::Held`]. After [`Error::Blocked`], [`Error::SessionLost`] and others the outcome is open: ask again with the same id.
+    /// [`Error::NoSuch`] (unknown participant), [`Error::Full`] and [`Error::BadArgument`] mean that nothing started.
+    /// [`Error::Held`] means that another coordinator owns the ID. After [`Error::Blocked`], [`Error::SessionLost`] or
+    /// other errors, the outcome is unknown: retry with the same ID.
     pub async fn run(&self, session: &dyn Lease, id: &str, works: &[(&str, Value)]) -> Result<Transaction, Error> {
-        // In the order of their names: of two transactions that want the same locks one gets all.
+        // Prepare in name order, so that one of two conflicting transactions gets all its locks.
         let sorted: BTreeMap<_, _> = works.iter().map(|(name, work)| ((*name).to_owned(), work)).collect();
         require(!works.is_empty() && sorted.len() == works.len(), "there must be participants, and each only once")?;
         sorted.keys().try_for_each(|name| self.participant(name).map(drop))?;
@@ -118,10 +120,10 @@ impl TwoPhase {
         self.complete(entry, state).await
     }
 
-    /// Brings to an end what nobody drives: what was not decided is aborted.
+    /// Finishes all transactions that have no owner, aborting undecided ones.
     ///
     /// # Errors
-    /// If the log cannot be read.
+    /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Transaction>, Error> {
         let mut all = Vec::new();
         for id in self.journal.left().await? {
@@ -131,10 +133,10 @@ impl TwoPhase {
         Ok(all)
     }
 
-    /// Comes back when there is something to [recover](Self::recover), after a second at the soonest.
+    /// Waits at least a second, until there is a transaction to [recover](Self::recover).
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; what any call may come to.
+    /// [`Error::SessionLost`], or any request error.
     pub async fn needs_recovery(&self, session: &dyn Lease) -> Result<(), Error> {
         self.journal.until_left(session).await
     }
@@ -153,7 +155,7 @@ impl TwoPhase {
 
     async fn complete(&self, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
         if state.stage == Stage::Precommitted {
-            // Participants may have timed out meanwhile, and one that is silent may have done so alone.
+            // Participants may have timed out by now, and an unreachable one may have decided alone.
             let stages: Vec<_> = self.tell(&entry, &mut state).await.into_values().collect();
             if stages.contains(&Stage::Aborted) && !stages.contains(&Stage::Committed) {
                 (state.stage, state.why) = (Stage::Aborted, "its participants timed out".to_owned());
@@ -179,7 +181,7 @@ impl TwoPhase {
         split.map_or(Ok(state), Err)
     }
 
-    /// Where those stand who answer; the others are `waiting`.
+    /// Sends the stage to all participants and returns their stages. Those that fail are added to `waiting`.
     async fn tell(&self, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
         let mut stages = BTreeMap::new();
         state.waiting.clear();
@@ -206,7 +208,8 @@ impl TwoPhase {
     }
 }
 
-/// Without the log nobody may be told anything: this write may have been done, or another coordinator's may be.
+/// Logs the decision. On failure, no participant may be notified: either this write or another coordinator's may take
+/// effect.
 async fn decide(entry: &Entry, state: &Transaction) -> Result<(), Error> {
     entry.note(state).await.map_err(|error| match error {
         Error::SessionLost => error,

@@ -1,4 +1,4 @@
-//! Which of the values an instance takes. Pure.
+//! Chooses an instance's configuration value. Performs no I/O.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,22 +14,22 @@ use crate::{
     hash::{fraction, xxh64},
 };
 
-/// All that decides what stands now.
+/// Returns the keys that determine the current value.
 pub(super) fn keys(name: &str) -> Keys {
     Keys::between(format!("{name}/last"), format!("{name}/value\0"))
 }
 
-/// One of the keys below the name.
+/// Finds `name/key` in the listing.
 pub(super) fn find<'a>(name: &str, now: &'a Listing, key: &str) -> Option<&'a KeyValue> {
     now.kvs.iter().find(|kv| kv.key == format!("{name}/{key}"))
 }
 
-/// The last write of any of them.
+/// Returns the highest modification revision in the listing.
 pub(super) fn written(now: &Listing) -> i64 {
     now.kvs.iter().map(|kv| kv.mod_revision).max().unwrap_or(0)
 }
 
-/// What an instance knows of its configuration.
+/// An instance's configuration state.
 pub(super) struct Chosen<T> {
     pub(super) current: Version<T>,
     text: bytes::Bytes,
@@ -51,7 +51,7 @@ impl<T> Chosen<T> {
         }
     }
 
-    /// Whether the value is another one. The same may have been written again.
+    /// Replaces the state, and returns whether the value differs. Rewriting the same value is not a change.
     pub(super) fn replace(&mut self, now: Self) -> bool {
         let is_other = self.text != now.text;
         *self = now;
@@ -59,24 +59,24 @@ impl<T> Chosen<T> {
     }
 }
 
-/// How an instance reads values, and which it gets.
+/// Parses values and chooses one for an instance.
 pub(super) struct Reader<T> {
     name: String,
-    /// It gets a staged value that is for a larger part of all than this: from 0 to 1.
+    /// Rollout position, from 0 to 1. The instance uses a staged value once the rollout fraction exceeds it.
     share: f64,
     check: Check<T>,
 }
 
 impl<T: DeserializeOwned> Reader<T> {
     pub(super) fn new(name: String, instance: Option<&str>, check: Check<T>) -> Self {
-        // By the name of the configuration too, or the same instances would be the first with all of them.
+        // Hash the configuration name too, so that the same instances are not first in every rollout.
         let share = instance.map_or(1.0, |instance| fraction(xxh64(instance.as_bytes(), xxh64(name.as_bytes(), 0))));
         Self { name, share, check }
     }
 
     pub(super) fn parse(&self, text: &[u8]) -> Result<T, String> {
         let value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        // What one value does to the check must not keep the next one from being seen.
+        // A validator panic must not stop later values from being read.
         let checked = catch_unwind(AssertUnwindSafe(|| (self.check)(&value)));
         checked.unwrap_or_else(|_| Err("the function that checks it panicked".to_owned())).map(|()| value)
     }
@@ -87,7 +87,8 @@ impl<T: DeserializeOwned> Reader<T> {
         Ok(Version { value: Arc::new(value), revision, seen: revision })
     }
 
-    /// What it takes now: its staged value, or that of all; if neither is good, what it had.
+    /// Chooses the staged value if it applies, or else the main value. Falls back to the previous value if neither is
+    /// valid.
     pub(super) fn choose(&self, now: &Listing, former: &Chosen<T>) -> Chosen<T> {
         let (next, value, last) = (self.find(now, "next"), self.find(now, "value"), self.find(now, "last"));
         let mut rejection = None;
@@ -102,7 +103,7 @@ impl<T: DeserializeOwned> Reader<T> {
         };
         let mut found = next.and_then(&mut take).map(|taken| (taken, true));
         found = found.or_else(|| value.and_then(&mut take).map(|taken| (taken, false)));
-        // What it had stays, unless that was never meant for all.
+        // Keep the previous value, unless it was staged or the default.
         if found.is_none() && (former.is_staged || former.current.revision == 0) {
             found = last.and_then(&mut take).map(|taken| (taken, false));
         }
@@ -123,7 +124,7 @@ impl<T: DeserializeOwned> Reader<T> {
         find(&self.name, now, rest)
     }
 
-    /// For how many of 100 the staged value is; for nobody if that cannot be read.
+    /// Returns the rollout percentage, or 0 if it is missing or invalid.
     fn percent(&self, now: &Listing, rejection: &mut Option<Error>) -> u8 {
         let Some(kv) = self.find(now, "percent") else { return 0 };
         let percent = std::str::from_utf8(&kv.value)
@@ -137,7 +138,7 @@ impl<T: DeserializeOwned> Reader<T> {
         })
     }
 
-    /// Reads a value, unless it is the one that it has.
+    /// Parses a value unless it equals the current one.
     fn take(&self, kv: &KeyValue, former: &Chosen<T>) -> Result<(Version<T>, bytes::Bytes), Error> {
         let mut version = former.current.clone();
         if former.current.revision == 0 || former.text != kv.value {

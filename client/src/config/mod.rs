@@ -1,9 +1,10 @@
-//! Configuration that changes while its readers run.
+//! Configuration that updates at run time.
 //!
 //! *Invariants*
-//! - Whoever writes names the state that it has seen, and replaces no other.
-//! - What is replaced is kept, what is kept is bounded, and the new value stands: all in one transaction.
-//! - Which instances get a staged value depends on their names alone: those that have it at 10 % have it at 20 %.
+//!
+//! - A write replaces only the state that the writer last read.
+//! - One transaction saves the old value, trims the history and writes the new value.
+//! - Rollout depends only on instance names: an instance included at 10% is included at 20%.
 
 mod choice;
 mod past;
@@ -23,7 +24,7 @@ use tokio::sync::watch;
 use crate::{Cache, CacheOptions, Client, Error, Keys, Listing, txn};
 use choice::{Chosen, Reader};
 
-/// What an instance makes of its configuration.
+/// Options for reading and validating a configuration.
 pub struct ConfigOptions<T> {
     default: T,
     instance: Option<String>,
@@ -34,27 +35,26 @@ pub struct ConfigOptions<T> {
 type Check<T> = Arc<dyn Fn(&T) -> Result<(), String> + Send + Sync>;
 
 impl<T> ConfigOptions<T> {
-    /// What stands where nobody has written anything, or nothing that is good.
+    /// Creates options with the value to use when no valid value is stored.
     pub fn new(default: T) -> Self {
         Self { default, instance: None, versions: 10, check: Arc::new(|_| Ok(())) }
     }
 
-    /// The name of this instance, by which it gets staged values before others or after them. Without one it gets them
-    /// last.
+    /// Sets the instance name, which determines its position in a staged rollout. Unnamed instances come last.
     #[must_use]
     pub fn instance(mut self, name: impl Into<String>) -> Self {
         self.instance = Some(name.into());
         self
     }
 
-    /// Says what is wrong with a value that can be read.
+    /// Sets a validator for parsed values.
     #[must_use]
     pub fn check(mut self, check: impl Fn(&T) -> Result<(), String> + Send + Sync + 'static) -> Self {
         self.check = Arc::new(check);
         self
     }
 
-    /// How many former versions are kept by what this instance writes; 10 unless said otherwise.
+    /// Sets how many old versions this instance keeps when it writes. Defaults to 10.
     #[must_use]
     pub fn versions(mut self, versions: usize) -> Self {
         self.versions = versions;
@@ -66,9 +66,9 @@ impl<T> ConfigOptions<T> {
 #[derive(Debug)]
 pub struct Version<T> {
     pub value: Arc<T>,
-    /// At which it was written; 0 for the default.
+    /// The revision at which the value was written, or 0 for the default.
     pub revision: i64,
-    /// The last write that was seen when this was read.
+    /// Revision of the latest write seen when this version was read.
     seen: i64,
 }
 
@@ -78,7 +78,7 @@ impl<T> Clone for Version<T> {
     }
 }
 
-/// A value of one's own type, which is there without a request and changes when somebody writes another one.
+/// A typed value, cached in memory and updated when any client writes it.
 ///
 /// ```no_run
 /// # async fn run(client: &conclave_client::Client) -> Result<(), conclave_client::Error> {
@@ -95,25 +95,24 @@ impl<T> Clone for Version<T> {
 /// # Ok(()) }
 /// ```
 ///
-/// Below the name there are, each the JSON of a whole value:
+/// These keys under the name hold JSON:
 ///
-/// | key | what |
+/// | Key | Contents |
 /// |---|---|
-/// | `value` | what stands for all. Other tools may write it |
-/// | `last` | what was written by a [`Config`] last: the same, unless another tool wrote since |
-/// | `next`, `percent` | what some of the instances have already, and for how many of 100 |
-/// | `history/REVISION` | what stood from that revision on, and was replaced |
+/// | `value` | The main value. Other tools may write it |
+/// | `last` | The last value written by a [`Config`]. Equals `value` unless another tool has written since |
+/// | `next`, `percent` | The staged value, and the percentage of instances that use it |
+/// | `history/REVISION` | A replaced value, written at that revision |
 ///
-/// *Guarantees.* [`current`](Self::current) is never a value that cannot be read or that the check refuses: the last
-/// good one stays, and [`rejection`](Self::rejection) says what is wrong. A write replaces what its writer has seen, or
-/// nothing.
+/// *Guarantees.* [`current`](Self::current) never returns an invalid value: the last valid one is kept, and
+/// [`rejection`](Self::rejection) gives the reason. Writes are compare-and-swap.
 ///
-/// *Costs.* An instance sends one read when it begins, and holds one watch. A write is one small read and one
-/// transaction that holds the value up to four times: with etcd's limit for requests it may have some 300 KB.
+/// *Costs.* One initial read and one watch per instance. A write is one small read and one transaction that contains
+/// the value up to four times, so etcd's request limit allows about 300 KB.
 ///
-/// *Fails* so: while the cluster is away, or after the process was paused, the current value is that of before. If
-/// history was compacted meanwhile, the present state is read. An answer that is lost is asked for again.
-/// [`changed`](Self::changed) tells when it is no longer followed at all: the right to read it was taken.
+/// *Failures.* The value may be stale during an outage or after a process pause. It is reloaded if history was
+/// compacted. Requests with lost responses are retried. [`changed`](Self::changed) fails if updates stop permanently
+/// because read permission was revoked.
 pub struct Config<T> {
     shared: Arc<Shared<T>>,
     chosen: watch::Receiver<Chosen<T>>,
@@ -135,10 +134,10 @@ impl<T> Clone for Config<T> {
 }
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
-    /// Reads what stands under the name, and follows it.
+    /// Reads the configuration under `name` and starts watching it.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the check refuses the default; what any call may come to.
+    /// [`Error::Invalid`] if the default fails validation, or any request error.
     pub async fn open(client: &Client, name: impl Into<String>, options: ConfigOptions<T>) -> Result<Self, Error> {
         let name = name.into();
         (options.check)(&options.default).map_err(Error::Invalid)?;
@@ -153,87 +152,87 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         Ok(Self { shared, chosen })
     }
 
-    /// What this instance is to do now. Without a request.
+    /// Returns this instance's current value from memory.
     #[must_use]
     pub fn current(&self) -> Version<T> {
         self.chosen.borrow().current.clone()
     }
 
-    /// Waits until the current value is another one than when this came back last.
+    /// Waits until the value has changed since the previous call.
     ///
     /// # Errors
-    /// Why it is not followed any more.
+    /// The error that stopped the watch.
     pub async fn changed(&mut self) -> Result<Version<T>, Error> {
         if self.chosen.borrow().ended.is_none() {
-            // The sender is shared with this.
+            // Cannot fail: `self.shared` holds the sender.
             let _ = self.chosen.changed().await;
         }
         let chosen = self.chosen.borrow_and_update();
         chosen.ended.clone().map_or_else(|| Ok(chosen.current.clone()), Err)
     }
 
-    /// Why this instance has not what was written last: [`Error::Rejected`].
+    /// Returns [`Error::Rejected`] if this instance rejected the latest value.
     #[must_use]
     pub fn rejection(&self) -> Option<Error> {
         self.chosen.borrow().rejection.clone()
     }
 
-    /// How many of 100 instances have a staged value, if there is one.
+    /// Returns the rollout percentage, if a value is staged.
     #[must_use]
     pub fn staged(&self) -> Option<u8> {
         self.chosen.borrow().staged
     }
 
-    /// Writes another value for all instances; its revision. A staged one is given up.
+    /// Writes a value for all instances, discarding any staged value. Returns its revision.
     ///
     /// # Errors
-    /// [`Error::Invalid`]; [`Error::Conflict`] if somebody wrote after `seen` was read, or after this; what any call
-    /// may come to.
+    /// [`Error::Invalid`]; [`Error::Conflict`] if another client wrote after `seen` was read, or after this write; or
+    /// any request error.
     pub async fn write(&self, value: &T, seen: &Version<T>) -> Result<i64, Error> {
         self.replace(self.text(value)?, seen).await
     }
 
-    /// Gives a value to some of 100 instances, or to more or fewer than have it already; its revision.
+    /// Stages a value for `percent` of the instances, or changes the percentage. Returns its revision.
     ///
     /// # Errors
-    /// As [`Config::write`].
+    /// Same as [`Config::write`].
     pub async fn stage(&self, value: &T, percent: u8, seen: &Version<T>) -> Result<i64, Error> {
         let (text, percent) = (self.text(value)?, Bytes::from(percent.min(100).to_string()));
         self.change(Vec::new(), [("next", Some(text)), ("percent", Some(percent))], seen).await
     }
 
-    /// Gives the staged value to all.
+    /// Promotes the staged value to all instances.
     ///
     /// # Errors
-    /// [`Error::NoVersion`] if none is staged; as [`Config::write`].
+    /// [`Error::NoVersion`] if no value is staged; otherwise the same as [`Config::write`].
     pub async fn finish(&self, seen: &Version<T>) -> Result<i64, Error> {
         let next = self.shared.cache.get(format!("{}/next", self.shared.name).as_bytes()).ok_or(Error::NoVersion)?;
         self.shared.reader.read(&next)?;
         self.replace(next.value, seen).await
     }
 
-    /// Takes the staged value back: all have what stands for all.
+    /// Discards the staged value, returning all instances to the main value.
     ///
     /// # Errors
-    /// As [`Config::write`].
+    /// Same as [`Config::write`].
     pub async fn abandon(&self, seen: &Version<T>) -> Result<(), Error> {
-        // Something is written, or who has seen the staged value could still give it to all.
+        // A delete alone would still let a client that saw the staged value promote it.
         self.change(Vec::new(), [("next", None), ("percent", Some("0".into()))], seen).await.map(drop)
     }
 
-    /// What stood before, the newest first: each version, or [`Error::Rejected`] if it could not be taken today. One
-    /// read.
+    /// Returns previous versions, newest first, in one read. Versions that are now invalid appear as
+    /// [`Error::Rejected`].
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn history(&self) -> Result<Vec<Result<Version<T>, Error>>, Error> {
         Ok(self.kept().await?.iter().map(|kv| self.shared.reader.read(kv)).collect())
     }
 
-    /// Writes a former version again, for all; its new revision.
+    /// Restores a previous version for all instances. Returns its new revision.
     ///
     /// # Errors
-    /// [`Error::NoVersion`] if it is not kept any more; [`Error::Rejected`] if it would not be taken today; as
+    /// [`Error::NoVersion`] if it is no longer kept, [`Error::Rejected`] if it is now invalid; otherwise the same as
     /// [`Config::write`].
     pub async fn rollback(&self, revision: i64, seen: &Version<T>) -> Result<i64, Error> {
         let kept = self.kept().await?;
@@ -247,7 +246,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         Ok(past::versions(name, &client.list(&Keys::prefix(format!("{name}/"))).await?))
     }
 
-    /// What is written for a value, if it would be taken when it is read.
+    /// Serializes a value and checks that readers would accept it.
     fn text(&self, value: &T) -> Result<Bytes, Error> {
         let text = Bytes::from(serde_json::to_vec(value).map_err(|error| Error::Invalid(error.to_string()))?);
         self.shared.reader.parse(&text).map_err(Error::Invalid)?;
@@ -258,13 +257,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let Shared { client, name, versions, cache, .. } = &*self.shared;
         let Keys { key, end: range_end } = past::keys(name);
         let names = client.range(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
-        // If this is not what is there now, somebody has written, and the transaction is not done.
+        // If the cache is stale, the transaction's comparison fails.
         let kept = past::keep(name, &names.kvs, &cache.list(), *versions);
         let keys = [("value", Some(text.clone())), ("last", Some(text)), ("next", None), ("percent", None)];
         self.change(kept, keys, seen).await
     }
 
-    /// Writes and deletes keys unless somebody has written since, and comes back when this instance has seen it.
+    /// Writes and deletes keys if unchanged since `seen`, then waits for the local cache to catch up.
     async fn change<const N: usize>(
         &self,
         mut success: Vec<RequestOp>,
@@ -285,7 +284,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
             Ok(()) => self.shared.look(),
             Err(error) => tracing::debug!(%error, "a configuration is seen later than it was written"),
         }
-        // An attempt whose answer was lost has done it already.
+        // An attempt whose response was lost may already have applied the change.
         let is_so = |(key, text): &(&str, Option<Bytes>)| {
             let found = choice::find(name, &now, key);
             found.map(|kv| &kv.value) == text.as_ref()
@@ -299,7 +298,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
 }
 
 impl<T: DeserializeOwned> Shared<T> {
-    /// Takes what stands now. One at a time, so that nobody goes back.
+    /// Updates the chosen value from the cache. Calls are serialized so that it never regresses.
     fn look(&self) {
         self.chosen.send_if_modified(|former| {
             let now = self.reader.choose(&self.cache.list(), former);
@@ -307,7 +306,7 @@ impl<T: DeserializeOwned> Shared<T> {
         });
     }
 
-    /// Until nobody wants to know any more, or the range cannot be followed.
+    /// Applies updates until all handles are dropped or the cache fails.
     async fn follow(&self) {
         let mut news = self.cache.subscribe();
         loop {

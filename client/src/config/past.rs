@@ -1,4 +1,4 @@
-//! Which versions are kept. Pure.
+//! Maintains the version history. Performs no I/O.
 
 use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 
@@ -9,7 +9,7 @@ pub(super) fn keys(name: &str) -> Keys {
     Keys::prefix(format!("{name}/history/"))
 }
 
-/// With all the digits that a revision may have, so that they are in order.
+/// Zero-pads the revision so that keys sort numerically.
 fn key(name: &str, revision: i64) -> String {
     format!("{name}/history/{revision:020}")
 }
@@ -19,15 +19,15 @@ fn revision_of(name: &str, kv: &KeyValue) -> Option<i64> {
     std::str::from_utf8(rest).ok()?.parse().ok()
 }
 
-/// Versions that were replaced, or are about to be: what stands for all, and what a [`Config`](super::Config) wrote
-/// before another tool did.
+/// Returns the versions to save before a write: the main value, and the last [`Config`](super::Config) write if another
+/// tool overwrote it.
 fn replaced<'a>(name: &str, now: &'a Listing) -> Vec<&'a KeyValue> {
     let (last, value) = (find(name, now, "last"), find(name, now, "value"));
     let overwritten = last.filter(|last| value.is_none_or(|value| value.mod_revision != last.mod_revision));
     overwritten.into_iter().chain(value).collect()
 }
 
-/// Keeps what stands now, and no more versions than that.
+/// Returns operations that save the current value and trim the history to `versions`.
 pub(super) fn keep(name: &str, kept: &[KeyValue], now: &Listing, versions: usize) -> Vec<RequestOp> {
     let replaced = replaced(name, now);
     let mut revisions = kept.iter().filter_map(|kv| revision_of(name, kv)).collect::<Vec<_>>();
@@ -41,8 +41,7 @@ pub(super) fn keep(name: &str, kept: &[KeyValue], now: &Listing, versions: usize
     puts.chain((dropped > 0).then(|| txn::delete(Keys::between(key(name, 0), key(name, first))))).collect()
 }
 
-/// What stood before, the newest first, each with the revision at which it was written; `all` are all keys below the
-/// name.
+/// Returns previous versions with their original revisions, newest first. `all` lists every key under the name.
 pub(super) fn versions(name: &str, all: &Listing) -> Vec<KeyValue> {
     let kept = all.kvs.iter().filter_map(|kv| Some((revision_of(name, kv)?, kv)));
     let present = find(name, all, "value").map(|kv| kv.mod_revision);

@@ -28,8 +28,7 @@ impl Store {
         Self { now: Listing::default(), reader, chosen: Chosen::default(0) }
     }
 
-    /// Writes some keys at once, deletes those without a value, and says what the instance has then, and whether it was
-    /// told that this is another value.
+    /// Writes keys atomically, deleting those with empty values. Returns the instance's value and whether it changed.
     fn set(&mut self, keys: &[(&str, &str)]) -> (u32, bool) {
         self.now.revision += 1;
         for (key, value) in keys {
@@ -116,7 +115,7 @@ fn a_value_that_becomes_that_of_all_is_no_change() {
     assert_eq!(store.set(&[("value", "2"), ("last", "2"), ("next", ""), ("percent", "")]), (2, false));
 }
 
-/// Does what is to be kept to a copy of the history; its values, the oldest first.
+/// Applies the retention operations to `kept` and returns its values, oldest first.
 fn keep(kept: &mut BTreeMap<String, String>, now: &Listing, versions: usize) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let names = kept.keys().map(|key| KeyValue { key: key.clone().into(), ..Default::default() }).collect::<Vec<_>>();
@@ -146,7 +145,7 @@ fn what_is_replaced_is_kept_and_bounded() {
         keep(&mut kept, &store.now, 3);
     }
     assert_eq!(keep(&mut kept, &store.now, 3), ["2", "3", "4"]);
-    // Another tool writes twice: what it replaced itself nobody kept, but ours is there.
+    // Another tool writes twice. Its first value is lost, but ours is kept.
     store.set(&[("value", "?")]);
     store.set(&[("value", "6")]);
     assert_eq!(keep(&mut kept, &store.now, 3), ["3", "4", "6"]);

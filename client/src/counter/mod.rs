@@ -1,14 +1,14 @@
-//! A number that many add to at once, and nobody waits.
+//! A counter whose concurrent additions never conflict.
 //!
-//! The store counts by itself how often a key was written: that is its version. So there is one key for each power of
-//! two, and adding 5 is writing those of 1 and 4; the total is what their versions come to. No addition depends on what
-//! was there before, and so none has to be tried again because of another one.
+//! A key's version counts its writes. The counter has one key per power of two, so adding 5 writes the keys for 1 and
+//! 4, and the total is the weighted sum of versions. Additions do not depend on the previous total.
 //!
 //! *Invariants*
-//! - An addition is done once, and its total is that of the revision at which it was done.
-//! - A server that does not know requests again (etcd) may lose the answer to one. Every addition depends on the fence,
-//!   a key that hardly ever changes. Who does not know what became of an addition writes the fence, so that the
-//!   addition cannot be done any more, and looks in the history up to there whether it was.
+//!
+//! - An addition is applied once, and returns the total at its own revision.
+//! - Every addition is conditional on a fence key that rarely changes. If a response is lost on a server without
+//!   deduplication (etcd), the client writes the fence to block the addition, then searches the history up to that
+//!   point for it.
 
 mod tally;
 
@@ -23,22 +23,21 @@ use tokio::time::Instant;
 
 use crate::{Client, Error, Keys, Listing, locked, txn};
 
-/// Who has not heard of the store for so long reads before it adds, or history might not go back to where it has to
-/// look.
+/// Maximum age of the last read before an addition. Keeps the history needed for recovery recent enough to exist.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// A number that many may add to at once.
+/// A counter that supports concurrent additions.
 ///
-/// *Guarantees.* Each addition is done once. The total that it tells is exact, and that of no other addition: where all
-/// add 1, the totals are 1, 2, 3 and so on.
+/// *Guarantees.* Each addition is applied once and returns the exact total after it. If all clients add 1, they get 1,
+/// 2, 3 and so on.
 ///
-/// *Costs.* One write, however many add at once; a read before it if this counter was not used for a minute. The write
-/// has as many keys as the amount has binary ones.
+/// *Costs.* One write regardless of contention, plus a read if the counter was idle for a minute. The write has one key
+/// per set bit in the amount.
 ///
-/// *Fails* so: an answer that is lost is looked for in the history, which costs another write, a watch and a read.
-/// [`Error::Unknown`] comes only where history was compacted within that minute, [`Error::Deadline`] where nobody
-/// answers at all; then it may have been added or not. A tool that copies keys and values, but not how often they were
-/// written, copies no counter; a backup does.
+/// *Failures.* A lost response is recovered from the history, with another write, a watch and a read.
+/// [`Error::Unknown`] occurs only if history was compacted within that minute, and [`Error::Deadline`] if no member
+/// responds; the addition may or may not have been applied. Backups preserve counters, but tools that copy keys without
+/// their versions do not.
 #[derive(Clone, Debug)]
 pub struct Counter {
     client: Client,
@@ -46,7 +45,7 @@ pub struct Counter {
     seen: Arc<Sync<Option<Seen>>>,
 }
 
-/// How the store was when it was heard of last.
+/// The last observed state.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     fence: i64,
@@ -55,7 +54,7 @@ struct Seen {
 }
 
 impl Client {
-    /// The keys below `name/` are the counter's. To begin anew at 0, delete them.
+    /// Returns a counter that owns the keys under `name/`. Delete them to reset it to 0.
     #[must_use]
     pub fn counter(&self, name: impl Into<String>) -> Counter {
         Counter { client: self.clone(), name: name.into(), seen: Arc::default() }
@@ -63,10 +62,10 @@ impl Client {
 }
 
 impl Counter {
-    /// Adds, or takes away; the total after it.
+    /// Adds `amount`, which may be negative, and returns the new total.
     ///
     /// # Errors
-    /// [`Error::Unknown`] if history does not go back far enough to see what became of it; what any call may come to.
+    /// [`Error::Unknown`] if the history needed to find the outcome was compacted, or any request error.
     pub async fn add(&self, amount: i64) -> Result<i64, Error> {
         let added = if amount == 0 { self.get().await } else { self.write(amount).await };
         added.map_err(|error| match error {
@@ -89,7 +88,7 @@ impl Counter {
                 Ok(answer) => {
                     let (added, revision) = (answer.succeeded, answer.header.unwrap_or_default().revision);
                     let kvs = txn::found(answer);
-                    // A server that knew the request again says that it was done, and not what it read.
+                    // The response to a deduplicated request omits the read results.
                     if added && !kvs.iter().any(|kv| kv.value == mark) {
                         return self.total_at(revision).await;
                     }
@@ -109,10 +108,10 @@ impl Counter {
         Err(Error::Deadline)
     }
 
-    /// The total as it is now. One read.
+    /// Returns the current total, in one read.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn get(&self) -> Result<i64, Error> {
         Ok(self.note(self.client.list(&self.keys()).await?))
     }
@@ -132,7 +131,7 @@ impl Counter {
         }
     }
 
-    /// Remembers how the store is; the total of it.
+    /// Records the observed state and returns its total.
     fn note(&self, listing: Listing) -> i64 {
         let (total, fence) = tally::total(&self.name, &listing.kvs);
         let mut seen = locked(&self.seen);
@@ -148,7 +147,7 @@ impl Counter {
         Ok(tally::total(&self.name, &then.kvs).0)
     }
 
-    /// When an addition was done that was sent after a revision. None: it was not, and never will be.
+    /// Returns the revision of an addition sent after `since`, or `None` if it was not and never will be applied.
     async fn look_for(&self, mark: &Bytes, since: i64) -> Result<Option<i64>, Error> {
         let success = vec![txn::put(tally::fence(&self.name), "")];
         let fenced = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
@@ -161,7 +160,7 @@ impl Counter {
                 return Ok(Some(done.mod_revision));
             }
             if changes.revision >= fenced {
-                // The fence is another one now.
+                // Refresh the fence revision.
                 self.get().await?;
                 return Ok(None);
             }

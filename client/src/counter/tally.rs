@@ -1,16 +1,16 @@
-//! Numbers as versions of keys. Pure.
+//! Encodes numbers as key versions. Performs no I/O.
 
 use bytes::Bytes;
 use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 
 use crate::{Keys, txn};
 
-/// All additions depend on it.
+/// Returns the key on which all additions are conditional.
 pub(super) fn fence(name: &str) -> String {
     format!("{name}/fence")
 }
 
-/// Writes the key of each power of two that the amount has, and reads them all.
+/// Returns operations that write one key per set bit of `amount`, then read all keys.
 pub(super) fn addition(name: &str, amount: i64, mark: &Bytes) -> Vec<RequestOp> {
     let (sign, size) = (if amount < 0 { "minus" } else { "plus" }, amount.unsigned_abs());
     let powers = (0..u64::BITS).filter(|power| size >> power & 1 == 1);
@@ -18,14 +18,14 @@ pub(super) fn addition(name: &str, amount: i64, mark: &Bytes) -> Vec<RequestOp> 
     puts.chain([txn::read(Keys::prefix(format!("{name}/")))]).collect()
 }
 
-/// What the keys come to, and when the fence was written. A total beyond what an `i64` holds is its nearest end.
+/// Returns the total, saturated to `i64`, and the fence's revision.
 pub(super) fn total(name: &str, kvs: &[KeyValue]) -> (i64, i64) {
     let (mut total, mut fenced) = (0_i128, 0);
     for kv in kvs {
         let Some(rest) = kv.key.strip_prefix(name.as_bytes()).and_then(|rest| std::str::from_utf8(rest).ok()) else {
             continue;
         };
-        // What else somebody wrote there is no part of it.
+        // Ignore unrelated keys.
         let power = |text: &str| text.parse::<u32>().ok().filter(|power| *power < u64::BITS);
         let times = |power| i128::from(kv.version) << power;
         if rest == "/fence" {
@@ -48,7 +48,7 @@ mod tests {
 
     use super::*;
 
-    /// A store that knows of each key how often it was written.
+    /// A fake store that tracks key versions.
     #[derive(Default)]
     struct Store(BTreeMap<Bytes, i64>);
 

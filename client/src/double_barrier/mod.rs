@@ -1,7 +1,7 @@
-//! Several that begin together, and end together.
+//! A barrier that a group enters and leaves together.
 //!
-//! Each has a key that goes with its session. Once there are enough, one of them writes down who takes part in the
-//! round; the round is over when none of those has its key any more.
+//! Each member has a key attached to its session. Once enough have arrived, one records the round's participants. The
+//! round ends when all their keys are gone.
 
 mod round;
 
@@ -11,17 +11,16 @@ use conclave_proto::etcdserverpb::{PutRequest, PutResponse, TxnRequest};
 use crate::{Cache, CacheOptions, Error, Keys, Session, State, call::Repeat, txn};
 use round::{Round, Step};
 
-/// Rounds that a number of members begin together and end together.
+/// Synchronizes the start and end of rounds for a fixed number of members.
 ///
-/// *Guarantees.* Nobody enters before as many have come as take part, and nobody has left before all of them have left
-/// or died. Who comes too late for a round takes part in the next one, which begins when this one is over.
+/// *Guarantees.* Entering blocks until enough members have arrived, and leaving until all have left or died. Late
+/// arrivals join the next round, which starts after this one ends.
 ///
-/// *Costs.* Each member sends two writes a round, one read, and holds one watch, which tells it of the others: n
-/// members hear of 2 n changes each. One of them sends one write more.
+/// *Costs.* Two writes, one read and one watch per member and round. Each of n members receives 2n events. One member
+/// makes an extra write.
 ///
-/// *Fails* so: a member that dies is counted as one that has left, as soon as its session is over. Until then the
-/// others wait. A process that was paused for longer hears [`Error::SessionLost`] when it leaves: the others went on
-/// without it. Answers that are lost are asked for again.
+/// *Failures.* The others wait for a dead member until its session expires, and then count it as having left. A process
+/// paused for that long gets [`Error::SessionLost`] when it leaves. Requests with lost responses are retried.
 #[derive(Clone)]
 pub struct DoubleBarrier {
     session: Session,
@@ -29,7 +28,7 @@ pub struct DoubleBarrier {
     members: usize,
 }
 
-/// Takes part in a round. Dropped, it leaves without waiting for the others.
+/// Membership in a round. Dropping it leaves without waiting for the others.
 #[must_use = "who drops this has left"]
 pub struct Entered {
     place: MemberKey,
@@ -37,7 +36,7 @@ pub struct Entered {
 }
 
 impl Session {
-    /// All who use it must say the same number of members. The keys below `name/` are the barrier's.
+    /// Returns a barrier that owns the keys under `name/`. All users must pass the same `members`.
     #[must_use]
     pub fn double_barrier(&self, name: impl Into<String>, members: usize) -> DoubleBarrier {
         DoubleBarrier { session: self.clone(), name: name.into(), members: members.max(1) }
@@ -45,10 +44,10 @@ impl Session {
 }
 
 impl DoubleBarrier {
-    /// Waits until as many have come as take part. Dropped before that, it has not come.
+    /// Waits until enough members have arrived. Dropping the future withdraws this member.
     ///
     /// # Errors
-    /// [`Error::SessionLost`], also if somebody else deleted its key; what any call may come to.
+    /// [`Error::SessionLost`], also if another client deleted this member's key, or any request error.
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
         let place = MemberKey::take(&self.session, &self.name).await?;
@@ -70,7 +69,7 @@ impl DoubleBarrier {
                         failure: Vec::new(),
                     };
                     let answer = client.txn_again(request).await?;
-                    // Also if it was somebody else: what there is to see now is another state.
+                    // The state has changed even if another member started the round.
                     all.wait_for_revision(answer.header.unwrap_or_default().revision).await?;
                 }
             }
@@ -79,13 +78,14 @@ impl DoubleBarrier {
 }
 
 impl Entered {
-    /// Waits until all who take part have left, or died.
+    /// Leaves, and waits until all participants have left or died.
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if the others did not wait for this one; what any call may come to. It has left then too.
+    /// [`Error::SessionLost`] if the others continued without this member, or any request error. The member leaves
+    /// regardless.
     pub async fn leave(mut self) -> Result<(), Error> {
         let (revision, was_there) = self.place.give_back().await?;
-        // It is not there either if the first answer to this was lost, but then the session lives.
+        // The key is also missing on a retry after a lost response, but then the session is alive.
         if !was_there && self.place.session.state() != State::Alive {
             return Err(Error::SessionLost);
         }
@@ -106,7 +106,7 @@ struct MemberKey {
 impl MemberKey {
     async fn take(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
-        // From here on there may be a key to give back, whatever happens.
+        // Create the guard first, so that the key is deleted on error or cancellation.
         let place = Self { session: session.clone(), name: name.to_owned(), id, is_taken: true };
         let put = PutRequest { key: place.key(), lease: session.id(), ..Default::default() };
         session.client().call::<_, PutResponse>("/etcdserverpb.KV/Put", Repeat::Yes, put).await?;
@@ -117,7 +117,7 @@ impl MemberKey {
         Bytes::from(round::member(&self.name, &self.id))
     }
 
-    /// The revision at which it was gone, and whether it was there until then.
+    /// Deletes the key. Returns the revision and whether the key existed.
     async fn give_back(&mut self) -> Result<(i64, bool), Error> {
         let answer = self.session.client().txn_again(self.departure()).await?;
         self.is_taken = false;
@@ -139,7 +139,7 @@ impl Drop for MemberKey {
         }
         let (departure, session) = (self.departure(), self.session.clone());
         runtime.spawn(async move {
-            // As long as the session lives others wait for this.
+            // Keep retrying: other members wait on this key while the session is alive.
             while session.state() != State::Lost {
                 match session.client().txn_again(departure.clone()).await {
                     Ok(_) | Err(Error::Refused { .. }) => return,

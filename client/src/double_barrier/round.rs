@@ -1,10 +1,10 @@
-//! What a member does next, by what all of them see. Pure.
+//! Decides a member's next step from the shared state. Performs no I/O.
 
 use std::collections::BTreeSet;
 
 use crate::Listing;
 
-/// Says who takes part in the round.
+/// Returns the key that lists the round's participants.
 pub(super) fn key(name: &str) -> String {
     format!("{name}/round")
 }
@@ -15,23 +15,23 @@ pub(super) fn member(name: &str, id: &str) -> String {
 
 /// The barrier at one revision.
 pub(super) struct Round<'a> {
-    /// Whose keys are there, by who came first.
+    /// Members whose keys exist, in arrival order.
     present: Vec<&'a str>,
-    /// Who takes part in the round that began last. Some may have left it.
+    /// Participants of the latest round, including those that have left.
     members: BTreeSet<&'a str>,
-    /// When it began; 0 if there was none.
+    /// Revision at which the latest round began, or 0.
     began: i64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// There are enough: these are to begin a round, unless another one has begun since.
+    /// Start a round with these members, unless another has started since `after`.
     Begin {
         members: String,
         after: i64,
     },
     Go,
-    /// Its session is over, or somebody deleted its key.
+    /// The member's session ended or its key was deleted.
     Gone,
 }
 
@@ -54,7 +54,7 @@ impl<'a> Round<'a> {
         round
     }
 
-    /// What a member does that has come. None: it waits.
+    /// Returns an arrived member's next step, or `None` to wait.
     pub(super) fn enter(&self, id: &str, members: usize) -> Option<Step> {
         if !self.present.contains(&id) {
             Some(Step::Gone)
@@ -67,9 +67,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether one that has left need not wait for others any more.
+    /// Returns whether a member that has left can stop waiting.
     pub(super) fn is_over_for(&self, id: &str) -> bool {
-        // Another round cannot have begun before.
+        // A newer round implies that this member's round has ended.
         !self.members.contains(id) || self.is_over()
     }
 
@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// All that members can do, in a store of their own.
+    /// A fake store with the operations that members perform.
     #[derive(Default)]
     struct Store {
         all: Listing,

@@ -1,4 +1,4 @@
-//! Shards over the workers that live.
+//! Assigns shards to live workers.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +45,7 @@ pub struct Assigner {
     pub(crate) shards: u32,
 }
 
-/// Who has a shard.
+/// The owner of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Owner {
     pub name: String,
@@ -55,17 +55,17 @@ pub struct Owner {
 /// All keys of an assigner, at one revision. Workers are known by `NAME#NONCE`.
 pub(super) struct View {
     pub(super) workers: BTreeMap<String, u32>,
-    /// With the revisions at which they were written.
+    /// The plan and each owner are paired with their modification revision.
     pub(super) plan: (Table, i64),
     pub(super) owners: BTreeMap<u32, (String, i64)>,
     pub(super) revision: i64,
 }
 
 impl Assigner {
-    /// Makes it unless it is there. All keys below `name/` are its own.
+    /// Creates the assigner if needed. It owns all keys under `name/`.
     ///
     /// # Errors
-    /// [`Error::BadArgument`], also if it has another number of shards; [`Error::Foreign`].
+    /// [`Error::BadArgument`], also if it exists with a different shard count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, shards: u32) -> Result<Self, Error> {
         check_slots("shards", shards)?;
         let home = Home::new(store, name);
@@ -73,26 +73,28 @@ impl Assigner {
         Ok(Self { home, shards })
     }
 
+    /// Opens an existing assigner.
+    ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let home = Home::new(store, name);
         let Settings { shards } = home.settings(RECIPE).await?;
         check_slots("shards", shards).map(|()| Self { home, shards })
     }
 
-    /// Becomes a worker for as long as the session lives. `name` is what others read: an address, as a rule.
+    /// Joins as a worker until the session ends. `name`, typically an address, is visible to other clients.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; [`Error::BadArgument`].
+    /// [`Error::SessionLost`] or [`Error::BadArgument`].
     pub async fn join(&self, session: &(impl Lease + Clone), name: &str, weight: u32) -> Result<Member, Error> {
         Member::join(self.clone(), Arc::new(session.clone()), name, weight).await
     }
 
-    /// By shard; none while one moves. For those who call the owners: ask again when one refuses.
+    /// Returns each shard's owner, or `None` while it moves. Call again if an owner rejects a request.
     ///
     /// # Errors
-    /// [`Error::Foreign`]; what any call may come to.
+    /// [`Error::Foreign`], or any request error.
     pub async fn owners(&self) -> Result<Vec<Option<Owner>>, Error> {
         let view = self.view().await?;
         let owner = |shard| {
@@ -132,7 +134,7 @@ pub struct Shard {
     pub(super) token: i64,
     pub(super) assigner: Assigner,
     pub(super) lease: Arc<dyn Lease>,
-    /// Closed when its member lets go.
+    /// Closed when the member releases the shard.
     pub(super) held: watch::Receiver<()>,
     /// Its key was found deleted or overwritten.
     pub(super) is_lost: Arc<AtomicBool>,
@@ -150,13 +152,13 @@ impl Shard {
         self.token
     }
 
-    /// For a transaction that is to be done only if there was no later owner.
+    /// Returns a condition that is true only if the shard has had no later owner.
     #[must_use]
     pub fn fence(&self) -> Compare {
         txn::written_at(self.assigner.owner_key(self.number), self.token)
     }
 
-    /// Writes a key on that condition; the revision.
+    /// Writes a key only if the shard is still owned. Returns the revision.
     ///
     /// # Errors
     /// [`Error::Fenced`]: nothing was written.
@@ -164,16 +166,16 @@ impl Shard {
         self.assigner.home.write(vec![self.fence()], vec![txn::put(key, value)]).await?.ok_or(Error::Fenced)
     }
 
-    /// Whether nobody else can have it, by the clock of this moment.
+    /// Returns whether this worker still owns the shard, by the local clock.
     #[must_use]
     pub fn is_protected(&self) -> bool {
         self.held.has_changed().is_ok() && !self.is_lost.load(Relaxed) && self.lease.state() == State::Alive
     }
 
-    /// Runs the work, and stops it (at its next await) before somebody else can have the shard.
+    /// Runs `work`, cancelling it (at its next await) before another worker can own the shard.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if it was stopped.
+    /// [`Error::Fenced`] if the work was cancelled.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         before(self.unprotected(), work).await.ok_or(Error::Fenced)
     }

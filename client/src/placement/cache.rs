@@ -1,4 +1,4 @@
-//! More data than one process can hold, near to those who read it.
+//! A cache partitioned across processes, for data too large for one.
 
 use std::{
     collections::BTreeMap,
@@ -11,10 +11,10 @@ use bytes::Bytes;
 use super::{Placement, Ring, slot_of};
 use crate::{Cache, CacheOptions, Client, Error, Keys, locked};
 
-/// One node's part of a map that lies in the store, at `PREFIX/SLOT/KEY`. Clones share it.
+/// One node's partition of a map stored at `PREFIX/SLOT/KEY`. Clones share it.
 ///
-/// Keys of its slots are read from memory, as old as a [`Cache`] may be; all others from the store. So a caller that is wrong about the
-/// owner is slower, and gets no wrong answer. Each slot in memory holds a watch.
+/// Keys in the node's slots are read from memory, with the staleness of a [`Cache`]. Other keys are read from the
+/// store, so a misrouted read is slower but correct. Each cached slot uses one watch.
 #[derive(Clone)]
 pub struct PartitionedCache {
     client: Client,
@@ -24,17 +24,17 @@ pub struct PartitionedCache {
 }
 
 impl PartitionedCache {
-    /// It holds nothing before [`serve`](Self::serve) runs.
+    /// Creates a cache, which stays empty until [`serve`](Self::serve) runs.
     #[must_use]
     pub fn new(client: &Client, ring: &Ring, prefix: impl Into<String>) -> Self {
         Self { client: client.clone(), ring: ring.clone(), prefix: prefix.into(), slots: Arc::default() }
     }
 
-    /// Holds what the ring gives to this node, each slot within `options`. One that is planned to come is loaded and then said to have
-    /// moved, so it is never cold.
+    /// Caches the slots that the ring assigns to `node`, applying `options` to each. An incoming slot is loaded before
+    /// it is marked as moved, so it is never cold.
     ///
     /// # Errors
-    /// [`Error::TooLarge`]; what any call may come to. It may be run again.
+    /// [`Error::TooLarge`], or any request error. Calling again is safe.
     pub async fn serve(&self, node: &str, options: CacheOptions) -> Result<Infallible, Error> {
         let mut placement = Placement::default();
         loop {
@@ -58,14 +58,16 @@ impl PartitionedCache {
         }
     }
 
-    /// Whether it would be read from memory.
+    /// Returns whether `key` would be read from memory.
     #[must_use]
     pub fn is_local(&self, key: &[u8]) -> bool {
         self.locate(key).1.is_some()
     }
 
+    /// Reads a key from memory if it is local, and from the store otherwise.
+    ///
     /// # Errors
-    /// What any call may come to, unless it is near.
+    /// Fails if a request to the store fails.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let found = match self.locate(key) {
             (key, Some(cache)) => cache.get(&key),
@@ -74,10 +76,10 @@ impl PartitionedCache {
         Ok(found.map(|kv| kv.value))
     }
 
-    /// Writes to the store, or deletes there. If the key is near, it is in memory when this comes back.
+    /// Writes a key, or deletes it if `value` is `None`. For a local key, waits until the cache has the change.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub async fn set(&self, key: &[u8], value: Option<Bytes>) -> Result<(), Error> {
         let success = vec![crate::txn::set(self.locate(key).0, value)];
         let answer =

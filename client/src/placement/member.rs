@@ -1,8 +1,8 @@
-//! One worker of an assigner. Nobody leads: whoever sees that the plan is not of the present workers writes the next one, and each
-//! takes what the plan gives it once the owner before has let go, or is no worker any more.
+//! A worker of an assigner. There is no leader: any worker that sees an outdated plan writes the next one. A worker
+//! takes a planned shard once the previous owner has released it or left.
 //!
-//! *Invariant*: a shard stops being protected before the request is made that gives it away, and its token is never taken up again, since
-//! that request may still arrive.
+//! *Invariants*: a shard stops being protected before its release is sent. Its token is never used again, because that
+//! request may still arrive.
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +20,14 @@ use crate::{
     txn,
 };
 
-/// A plan, letting go and taking are three. More are needed only while workers come and go.
+/// Planning, releasing and acquiring take three rounds. More are needed only while workers join or leave.
 const MAX_ROUNDS: usize = 100;
 
-/// What changed for a worker.
+/// Changes to a worker's shards.
 #[derive(Default)]
 pub struct Moves {
     pub gained: Vec<Shard>,
-    /// They are still its own until it calls [`Member::next`] again.
+    /// The worker still owns these until it calls [`Member::next`] again.
     pub revoked: Vec<Shard>,
 }
 
@@ -37,13 +37,13 @@ struct Held {
     _protects: watch::Sender<()>,
 }
 
-/// A worker. Dropped, its shards stop being protected and go to the others.
+/// A worker. Dropping it ends the protection of its shards and passes them to other workers.
 pub struct Member {
     assigner: Assigner,
     pub(crate) lease: Arc<dyn Lease>,
     id: String,
     held: BTreeMap<u32, Held>,
-    /// By shard, the last token that was let go.
+    /// The last released token of each shard.
     spent: BTreeMap<u32, i64>,
 }
 
@@ -61,10 +61,10 @@ impl Member {
         Ok(member)
     }
 
-    /// How much it takes, compared to the others. With 0 all its shards are revoked: the way to leave in order.
+    /// Sets the worker's relative share. Weight 0 revokes all its shards, for a graceful exit.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; what any call may come to.
+    /// [`Error::SessionLost`], or any request error.
     pub async fn set_weight(&self, weight: u32) -> Result<(), Error> {
         self.announce(vec![txn::is_there(Keys::one(self.key()))], weight).await
     }
@@ -74,16 +74,16 @@ impl Member {
         self.assigner.home.write(conditions, vec![put]).await?.map(drop).ok_or(Error::SessionLost)
     }
 
-    /// What it has and was not asked to give up, by number.
+    /// Returns the owned shards that are not revoked, in numeric order.
     pub fn shards(&self) -> impl Iterator<Item = &Shard> {
         self.held.values().filter(|held| !held.is_revoked).map(|held| &held.shard)
     }
 
-    /// Gives away what was revoked, and waits for the next change. Shards move only while this is awaited. It may be given up at any time
-    /// and asked again, also after an error.
+    /// Releases revoked shards and waits for the next change. Shards move only while this is awaited. It is cancel-safe
+    /// and can be called again after an error.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]: it has nothing any more. What any call may come to.
+    /// [`Error::SessionLost`], after which the worker owns no shards, or any request error.
     pub async fn next(&mut self) -> Result<Moves, Error> {
         loop {
             let ((moves, revision), home) = (self.step().await?, &self.assigner.home);
@@ -94,7 +94,7 @@ impl Member {
         }
     }
 
-    /// Does all that can be done without waiting for others; as of which revision.
+    /// Makes all progress possible without waiting for other workers. Returns the changes and the revision read.
     pub(crate) async fn step(&mut self) -> Result<(Moves, i64), Error> {
         self.held.retain(|_, held| !held.is_revoked);
         for _ in 0..MAX_ROUNDS {
@@ -105,7 +105,7 @@ impl Member {
                 return Err(Error::SessionLost);
             }
             if !view.workers.iter().eq(plan.nodes.iter().map(|(id, weight)| (id, weight))) {
-                // Where a shard is counts more than where it was to go.
+                // Prefer a shard's current owner to its planned one.
                 let now = |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
                 let next = Table::balanced(self.assigner.shards, view.workers.clone(), now);
                 self.assigner.home.swap("plan", *planned_at, encode(&next)).await?;

@@ -1,15 +1,16 @@
-//! Who has which part of the data.
+//! Assigns partitions of data to nodes.
 //!
-//! | | who decides | when a part moves |
+//! | | Planned by | A partition moves |
 //! |---|---|---|
-//! | [`Assigner`] | the workers that live | by itself, when its owner has let go or died; with a new fencing token |
-//! | [`Ring`] | whoever writes a plan | when somebody says that its data was copied |
+//! | [`Assigner`] | the live workers | automatically, with a new fencing token, when its owner releases it or dies |
+//! | [`Ring`] | any client | when a client reports that its data was copied |
 //!
-//! A [`PartitionedCache`] holds in memory what a ring gives to one node.
+//! A [`PartitionedCache`] keeps one ring node's partitions in memory.
 //!
 //! *Invariants*
-//! - A key's part is [`slot_of`] it, for ever. Only parts move.
-//! - Each node has its share by weight, rounded up or down, and no more parts move than that needs.
+//!
+//! - A key's partition, given by [`slot_of`], never changes. Only partitions move.
+//! - Each node gets its share by weight, rounded up or down, with the fewest possible moves.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
@@ -26,10 +27,10 @@ pub use ring::{Move, Placement, Ring};
 
 use crate::{Error, hash::xxh64, store::require};
 
-/// Shards, slots or partitions of one name, and nodes too: a plan is one value, and is read whole.
+/// Maximum shards, slots, partitions or nodes per name, because a plan is stored as one value.
 pub const MAX_SLOTS: u32 = 4_096;
 
-/// The shard, slot or partition of a key among so many: XXH64 with the seed 0, modulo their number.
+/// Returns a key's shard, slot or partition: XXH64 with seed 0, modulo `slots`.
 #[must_use]
 pub fn slot_of(key: &[u8], slots: u32) -> u32 {
     (xxh64(key, 0) % u64::from(slots.max(1))) as u32

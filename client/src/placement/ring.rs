@@ -1,4 +1,4 @@
-//! Consistent hashing whose table all clients share, and whose slots move when their data has.
+//! Consistent hashing with a shared table, in which a slot moves after its data is copied.
 
 use std::collections::BTreeMap;
 
@@ -22,30 +22,30 @@ struct Settings {
 
 /// A ring of equal slots (the third strategy of DeCandia et al., *Dynamo*, 2007, section 6.2).
 ///
-/// [`plan`](Self::plan) says where slots are to go; who has copied one says [`moved`](Self::moved), and only then its keys have
-/// another owner. Nodes are names: whether they live is not asked.
+/// [`plan`](Self::plan) sets each slot's destination. Ownership changes only when a client has copied the slot and
+/// calls [`moved`](Self::moved). Nodes are just names; their liveness is not checked.
 #[derive(Clone)]
 pub struct Ring {
     home: Home,
     slots: u32,
 }
 
-/// A slot that is not yet where it is to be.
+/// A pending move of a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Move {
     pub slot: u32,
     pub from: String,
     pub to: String,
-    /// The number of the plan that wants it.
+    /// The number of the plan that requires the move.
     pub plan: u32,
 }
 
-/// A ring at one moment. It answers without a request.
+/// An in-memory snapshot of a ring.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Placement {
     plan: u32,
     goal: Table,
-    /// Where slots still are.
+    /// Current owners of the slots that have yet to move.
     behind: BTreeMap<u32, String>,
     #[serde(skip)]
     slots: u32,
@@ -54,19 +54,19 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// None before the first plan.
+    /// Returns the node that owns `key`, or `None` before the first plan.
     #[must_use]
     pub fn owner(&self, key: &[u8]) -> Option<&str> {
         self.node(slot_of(key, self.slots))
     }
 
-    /// Who has a slot now.
+    /// Returns the current owner of `slot`.
     #[must_use]
     pub fn node(&self, slot: u32) -> Option<&str> {
         self.behind.get(&slot).map(String::as_str).or_else(|| self.goal.node(slot))
     }
 
-    /// What is left to do.
+    /// Returns the pending moves.
     #[must_use]
     pub fn moves(&self) -> Vec<Move> {
         let one = |(&slot, from): (_, &String)| {
@@ -75,13 +75,14 @@ impl Placement {
         self.behind.iter().filter_map(one).collect()
     }
 
-    /// Rises with each change. Sent along with a request, it tells a node that the caller, or itself, is behind.
+    /// Returns a revision that rises with each change. Send it with requests so that a node can detect that it or the
+    /// caller is stale.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// What [`Ring::plan`] would make of it.
+    /// Previews the result of [`Ring::plan`].
     #[must_use]
     pub fn planned(&self, nodes: &BTreeMap<String, u32>) -> Self {
         if nodes.iter().eq(self.goal.nodes.iter().map(|(name, weight)| (name, weight))) {
@@ -95,10 +96,10 @@ impl Placement {
 }
 
 impl Ring {
-    /// Makes it unless it is there. Ten slots for each node that there may ever be keep shares within a tenth.
+    /// Creates the ring if needed. Ten slots per node, at the largest expected size, keep shares within 10%.
     ///
     /// # Errors
-    /// [`Error::BadArgument`], also if it has another number of slots; [`Error::Foreign`].
+    /// [`Error::BadArgument`], also if it exists with a different slot count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, slots: u32) -> Result<Self, Error> {
         check_slots("slots", slots)?;
         let home = Home::new(store, name);
@@ -106,8 +107,10 @@ impl Ring {
         Ok(Self { home, slots })
     }
 
+    /// Opens an existing ring.
+    ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let home = Home::new(store, name);
         let Settings { slots } = home.settings(RECIPE).await?;
@@ -119,16 +122,18 @@ impl Ring {
         self.slots
     }
 
+    /// Reads the current placement.
+    ///
     /// # Errors
-    /// [`Error::Foreign`]; what any call may come to.
+    /// [`Error::Foreign`], or any request error.
     pub async fn placement(&self) -> Result<Placement, Error> {
         Ok(self.read().await?.0)
     }
 
-    /// Waits for another one than this.
+    /// Waits for a placement other than `known`.
     ///
     /// # Errors
-    /// As [`Ring::placement`].
+    /// Same as [`Ring::placement`].
     pub async fn changed(&self, known: &Placement) -> Result<Placement, Error> {
         loop {
             let (now, revision) = self.read().await?;
@@ -139,10 +144,11 @@ impl Ring {
         }
     }
 
-    /// These are to be the nodes, with these weights; what has to move for it. Moves of a former plan are void, unless it was the same.
+    /// Sets the nodes and their weights, and returns the required moves. Cancels the moves of a previous, different
+    /// plan.
     ///
     /// # Errors
-    /// [`Error::BadArgument`]; as [`Ring::placement`].
+    /// [`Error::BadArgument`]; otherwise the same as [`Ring::placement`].
     pub async fn plan(&self, nodes: &BTreeMap<String, u32>) -> Result<Vec<Move>, Error> {
         check_slots("nodes", nodes.len().try_into().unwrap_or(0))?;
         require(nodes.values().any(|weight| *weight > 0), "no node has any weight")?;
@@ -150,10 +156,10 @@ impl Ring {
         Ok(self.change(|now| Ok(now.planned(nodes))).await?.moves())
     }
 
-    /// Their data is where it is to be. May be said twice.
+    /// Completes moves whose data has been copied. Idempotent.
     ///
     /// # Errors
-    /// [`Error::Conflict`] if there is a later plan: nothing has moved.
+    /// [`Error::Conflict`] if there is a newer plan; nothing is changed.
     pub async fn moved(&self, moves: &[Move]) -> Result<(), Error> {
         let changed = self.change(|mut now| {
             moves.iter().for_each(|one| drop(now.behind.remove(&one.slot)));

@@ -1,7 +1,8 @@
-//! Slots over weighted nodes. Pure.
+//! Assigns slots to weighted nodes. Performs no I/O.
 //!
-//! A slot that needs a node goes to the one of the highest hash that has room: rendezvous hashing (Thaler and Ravishankar, 1998) with
-//! bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018). Unlike there the former table is known, so a slot stays unless it must go.
+//! An unassigned slot goes to the highest-hashing node with spare capacity: rendezvous hashing (Thaler and Ravishankar,
+//! 1998) with bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018). Unlike in those papers, the previous table is
+//! known, so slots move only when necessary.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -11,9 +12,9 @@ use crate::hash::xxh64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Table {
-    /// Name and weight, by name.
+    /// Names and weights, sorted by name.
     pub(super) nodes: Vec<(String, u32)>,
-    /// Places in `nodes`. Empty if none has any weight.
+    /// Indices into `nodes`. Empty if all weights are 0.
     slots: Vec<usize>,
 }
 
@@ -45,7 +46,7 @@ impl Table {
     }
 }
 
-/// Rounded up first for those who would have to give one away otherwise.
+/// Returns each node's slot count, rounding up first for nodes that would otherwise lose a slot.
 fn shares(nodes: &[(String, u32)], slots: &[Option<usize>]) -> Vec<u64> {
     let (all, weights) = (slots.len() as u64, nodes.iter().map(|(_, weight)| u64::from(*weight)));
     let sum: u64 = weights.clone().sum();
@@ -73,7 +74,7 @@ mod tests {
         })
     }
 
-    /// Against all tables that there are of six slots.
+    /// Compares against every possible table of six slots.
     #[test]
     fn no_fair_table_moves_less() {
         let (mut rng, mut before) = (SmallRng::seed_from_u64(1), Table::default());

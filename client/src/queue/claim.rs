@@ -1,4 +1,4 @@
-//! A job in the hands of one worker.
+//! A job claimed by a worker.
 
 use std::{
     sync::{
@@ -18,13 +18,13 @@ use crate::{
     txn,
 };
 
-/// The right to run a job. Dropped, the job comes back after the visibility time-out, or when the session ends.
+/// The right to run a job. If dropped, the job is requeued after the visibility timeout or when the session ends.
 #[must_use = "a job that is neither done nor failed is run again"]
 pub struct Claim {
     pub body: Bytes,
     pub(super) ticket: Ticket,
     pub(super) token: i64,
-    /// When the last request was sent that wrote it.
+    /// Send time of the last request that wrote the claim.
     pub(super) since_ms: AtomicU64,
     /// Its key was found deleted.
     pub(super) is_lost: AtomicBool,
@@ -33,7 +33,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The same in each attempt.
+    /// Returns the job ID, which is the same in every attempt.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.ticket.id
@@ -45,28 +45,28 @@ impl Claim {
         self.ticket.attempts
     }
 
-    /// The fencing token: of two claims of a job the later one has the higher.
+    /// Returns the fencing token. Later claims of a job have higher tokens.
     #[must_use]
     pub fn token(&self) -> i64 {
         self.token
     }
 
-    /// For a transaction that is to be done only while the job was not taken back.
+    /// Returns a condition that is true only while the claim is held.
     #[must_use]
     pub fn fence(&self) -> Compare {
         txn::created(&self.key(), CompareResult::Equal, self.token)
     }
 
-    /// Whether nobody else can have the job, by the clock of this moment.
+    /// Returns whether the claim is still exclusive, by the local clock.
     #[must_use]
     pub fn is_protected(&self) -> bool {
         self.left_ms() > 0 && self.lease.state() == State::Alive
     }
 
-    /// Runs the work, and stops it (at its next await) before somebody else can have the job.
+    /// Runs `work`, cancelling it (at its next await) before another worker can claim the job.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if it was stopped.
+    /// [`Error::Fenced`] if the work was cancelled.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         before(self.unprotected_within(Duration::ZERO), work).await.ok_or(Error::Fenced)
     }
@@ -85,10 +85,10 @@ impl Claim {
         before(self.lease.unprotected(), before(timed_out, deleted)).await;
     }
 
-    /// The visibility time-out begins anew.
+    /// Restarts the visibility timeout.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the job was taken back.
+    /// [`Error::Fenced`] if the claim was lost.
     pub async fn extend(&self) -> Result<(), Error> {
         let sent_ms = self.queue.home.store.steady_ms();
         self.write(vec![txn::put(self.key(), encode(&self.ticket))]).await?;
@@ -96,26 +96,26 @@ impl Claim {
         Ok(())
     }
 
-    /// Removes the job and writes its results in one step: for these it is done exactly once.
+    /// Atomically removes the job and writes its results, so they are written exactly once.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the job was taken back; nothing was written.
+    /// [`Error::Fenced`] if the claim was lost; nothing was written.
     pub async fn done_with(self, results: Vec<(Bytes, Bytes)>) -> Result<(), Error> {
         self.write(results.into_iter().map(|(key, value)| txn::put(key, value)).chain(self.removal()).collect()).await
     }
 
-    /// The job is run again after this time, or is a dead letter if this was its last attempt.
+    /// Retries the job after `retry_in`, or makes it a dead letter if this was its last attempt.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if it was taken back already.
+    /// [`Error::Fenced`] if the claim was lost.
     pub async fn fail(self, why: &str, retry_in: Duration) -> Result<(), Error> {
         self.give_up(why, millis(retry_in), self.queue.options.max_attempts).await
     }
 
-    /// No attempt will do better: it is a dead letter at once.
+    /// Makes the job a dead letter without further attempts.
     ///
     /// # Errors
-    /// As [`Claim::fail`].
+    /// Same as [`Claim::fail`].
     pub async fn reject(self, why: &str) -> Result<(), Error> {
         self.give_up(why, 0, 0).await
     }

@@ -1,4 +1,4 @@
-//! Jobs that are done at least once, by one worker at a time.
+//! A job queue. Each job runs at least once, on one worker at a time.
 //!
 //! ```no_run
 //! # use conclave_client::{Client, Error, Session, queue::{Job, Queue, QueueOptions}};
@@ -15,11 +15,12 @@
 //! ```
 //!
 //! *Invariants*
-//! - A job's body is written once. Beside it there is exactly one *ticket*, in `later/`, `ready/`, `claimed/` or `dead/`, which
-//!   moves in one transaction.
-//! - A claim is taken back when its session is gone, or when another worker has seen it unchanged for all its visibility time-out.
-//!   That is measured on the one clock of who looks, so clocks need not agree.
-//! - There are never more jobs than `max_jobs`, dead ones included.
+//!
+//! - A job's body is written once. Its single state record moves atomically between `later/`, `ready/`, `claimed/` and
+//!   `dead/`.
+//! - A claim is revoked when its session ends, or when another worker has seen it unchanged for its full visibility
+//!   timeout. That worker uses only its own clock, so clocks need not agree.
+//! - The queue holds at most `max_jobs` jobs, including dead letters.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
@@ -47,16 +48,16 @@ use crate::{
 
 const RECIPE: &str = "queue";
 
-/// What all who use a queue go by. It stands in the store, and is read when the queue is opened.
+/// Settings shared by all users of a queue. They are stored with it and read on open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueOptions {
-    /// Waiting, claimed and dead ones together; 100,000 by default.
+    /// Limit on waiting, claimed and dead jobs combined. Defaults to 100,000.
     pub max_jobs: u32,
-    /// After so many claims that did not end in `done` a job is a dead letter; 5.
+    /// Unsuccessful claims after which a job becomes a dead letter. Defaults to 5.
     pub max_attempts: u32,
-    /// How long a claim lasts unless it is extended; 30 s.
+    /// How long a claim lasts unless extended. Defaults to 30 s.
     pub visibility_ms: u32,
-    /// How long the key of a job is known at least; an hour.
+    /// Minimum time that a deduplication key is kept. Defaults to one hour.
     pub remember_ms: u32,
 }
 
@@ -66,7 +67,7 @@ impl Default for QueueOptions {
     }
 }
 
-/// What is put.
+/// A job to enqueue.
 #[derive(Clone, Debug, Default)]
 pub struct Job {
     body: Bytes,
@@ -80,19 +81,20 @@ impl Job {
         Self { body: body.into(), ..Self::default() }
     }
 
-    /// Higher ones are claimed first; 0 by default.
+    /// Sets the priority. Higher values are claimed first; the default is 0.
     #[must_use]
     pub fn priority(self, priority: u8) -> Self {
         Self { priority, ..self }
     }
 
-    /// Not claimed before, as far as the clocks of producer and workers agree.
+    /// Delays the job, subject to clock skew between the producer and workers.
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
         Self { delay, ..self }
     }
 
-    /// A job whose key was put within [`QueueOptions::remember_ms`] is not put again, even if it is done by now.
+    /// Sets a deduplication key. The job is skipped if the key was enqueued within [`QueueOptions::remember_ms`], even
+    /// if that job has finished.
     #[must_use]
     pub fn key(self, key: impl Into<String>) -> Self {
         Self { key: Some(key.into()), ..self }
@@ -113,11 +115,11 @@ pub struct Length {
 pub struct DeadLetter {
     pub id: String,
     pub body: Bytes,
-    /// How the last one ended.
+    /// Why the last attempt failed.
     pub why: String,
 }
 
-/// See [the module](self). Each method may also end as any call may.
+/// A job queue; see [the module](self). Every method can also return a request error.
 #[derive(Clone)]
 pub struct Queue {
     home: Home,
@@ -125,10 +127,10 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Makes the queue, or gives it these options. All keys below `name/` are its own.
+    /// Creates the queue or updates its options. It owns all keys under `name/`.
     ///
     /// # Errors
-    /// [`Error::BadArgument`]; [`Error::Foreign`] if something else has the name.
+    /// [`Error::BadArgument`], or [`Error::Foreign`] if the name is used for other data.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: QueueOptions) -> Result<Self, Error> {
         let least = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
         require(least > 0, "jobs, attempts and the visibility time-out must be above 0")?;
@@ -137,8 +139,10 @@ impl Queue {
         Ok(Self { home, options })
     }
 
+    /// Opens an existing queue.
+    ///
     /// # Errors
-    /// [`Error::NoSuch`] if nobody has declared it; [`Error::Foreign`].
+    /// [`Error::NoSuch`] if it was not declared, or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let home = Home::new(store, name);
         Ok(Self { options: home.settings(RECIPE).await?, home })
@@ -149,15 +153,15 @@ impl Queue {
         self.options
     }
 
-    /// Its claims end with the session.
+    /// Creates a worker whose claims end with the session.
     pub fn worker(&self, session: &(impl Lease + Clone)) -> Worker {
         Worker::new(self.clone(), Arc::new(session.clone()))
     }
 
-    /// Puts up to [`MAX_BATCH`] jobs, all or none; their ids. For a key that is known it is the id of the first time.
+    /// Atomically enqueues up to [`MAX_BATCH`] jobs and returns their IDs. A duplicate key returns the original ID.
     ///
     /// # Errors
-    /// [`Error::Full`], [`Error::TooLarge`], [`Error::BadArgument`]: nothing was put.
+    /// [`Error::Full`], [`Error::TooLarge`] or [`Error::BadArgument`]; nothing was enqueued.
     pub async fn put(&self, jobs: &[Job]) -> Result<Vec<String>, Error> {
         txn::check_batch(jobs.len())?;
         if jobs.iter().map(|job| job.body.len()).sum::<usize>() > MAX_BATCH_BYTES {
@@ -207,16 +211,16 @@ impl Queue {
         } else if room < 0 {
             return Err(Error::Full { most: self.options.max_jobs });
         }
-        // As many batches of others may come between as there is room for: producers meet only when it is nearly full.
+        // Tolerate as many concurrent batches as fit, so that producers conflict only when the queue is nearly full.
         conditions.push(txn::written_at_most(home.key("batches"), batch + room / MAX_BATCH as i64));
         writes.push(txn::put(home.key("batches"), ""));
         Ok(home.write(conditions, writes).await?.map(|_| ids))
     }
 
-    /// Removes up to [`MAX_BATCH`] jobs for good.
+    /// Completes and deletes up to [`MAX_BATCH`] jobs.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if one of them was taken back, and will be run again. The others are done.
+    /// [`Error::Fenced`] if a claim was lost. That job will run again; the others are completed.
     pub async fn done(&self, claims: &[Claim]) -> Result<(), Error> {
         txn::check_batch(claims.len())?;
         let each = claims.iter().map(|claim| txn::when(vec![claim.fence()], claim.removal()));
@@ -224,15 +228,17 @@ impl Queue {
         if done.contains(&false) { Err(Error::Fenced) } else { Ok(()) }
     }
 
+    /// Counts the jobs in each state.
+    ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn length(&self) -> Result<Length, Error> {
         let counts = ["later/", "ready/", "claimed/", "dead/"].map(|folder| txn::count(self.home.all(folder)));
         let [delayed, ready, claimed, dead] = self.home.read(counts).await?.0.map(|found| found.count);
         Ok(Length { delayed, ready, claimed, dead })
     }
 
-    /// Up to [`MAX_BATCH`] of them, behind this id; `""` for the first.
+    /// Returns up to [`MAX_BATCH`] dead letters after the given ID. Pass `""` for the first page.
     ///
     /// # Errors
     /// [`Error::Foreign`].
@@ -244,7 +250,7 @@ impl Queue {
         Ok(letters.map(|(ticket, body)| DeadLetter { id: ticket.id, body, why: ticket.why }).collect())
     }
 
-    /// Gives a dead letter all attempts anew, at its old place.
+    /// Requeues a dead letter at its original position, resetting its attempts.
     ///
     /// # Errors
     /// [`Error::NoSuch`].
@@ -272,7 +278,7 @@ impl Queue {
         self.home.one(format_args!("job/{id}"))
     }
 
-    /// Without those that are done by now.
+    /// Loads job bodies, omitting jobs that have since completed.
     async fn with_bodies(&self, tickets: Vec<Ticket>) -> Result<Vec<(Ticket, Bytes)>, Error> {
         if tickets.is_empty() {
             return Ok(Vec::new());

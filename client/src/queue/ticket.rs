@@ -1,4 +1,4 @@
-//! What stands for a job, and moves while its body stays.
+//! A job's state record, which moves between keys while the body stays in place.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::RequestOp;
@@ -17,7 +17,7 @@ pub(super) struct Ticket {
     pub(super) priority: u8,
     /// Claims so far.
     pub(super) attempts: u32,
-    /// How the last one ended.
+    /// Why the last attempt failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) why: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -27,7 +27,7 @@ pub(super) struct Ticket {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Terms {
     pub(super) lease: i64,
-    /// What its worker believes, whatever the queue's options are by now.
+    /// The timeout that the claiming worker uses, even if the queue's options have changed.
     pub(super) visibility_ms: u32,
 }
 
@@ -48,7 +48,7 @@ impl Ticket {
         home.key(format_args!("claimed/{}", self.id))
     }
 
-    /// It waits again, or is dead.
+    /// Returns the write that requeues the job or makes it a dead letter.
     pub(super) fn failed(self, home: &Home, why: &str, delay_ms: u64, max_attempts: u32) -> RequestOp {
         let ticket = Self { why: why.chars().take(MAX_WHY_CHARS).collect(), claim: None, ..self };
         if ticket.attempts < max_attempts {

@@ -1,4 +1,5 @@
-//! Taking jobs; and the *sweep*, by which workers make those ready whose delay or claim is over. Nobody else keeps house.
+//! Claims jobs, and *sweeps* the queue to make jobs ready when their delay or claim expires. Only workers do this
+//! maintenance.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,21 +18,21 @@ use crate::{
     txn,
 };
 
-/// Between the sweeps of a worker that always finds jobs.
+/// Sweep interval of a busy worker.
 const SWEEP_MS: u64 = 250;
-/// Tickets that a sweep reads at once.
+/// Job records per page of a sweep.
 const PAGE: usize = 1_024;
 
-/// Takes jobs of one queue. Keep it: it knows for how long it has seen the claims of others.
+/// Claims jobs from a queue. Reuse it: it tracks the age of other workers' claims.
 pub struct Worker {
     queue: Queue,
     lease: Arc<dyn Lease>,
-    /// When the claims that stand were seen first, by the revision that wrote them.
+    /// When each current claim was first seen, keyed by its revision.
     seen_ms: BTreeMap<i64, u64>,
     sweep_at_ms: u64,
 }
 
-/// Unless keys change after this revision there is nothing to do, for so long or for ever.
+/// The worker can sleep for `for_ms` (forever if `None`), unless keys change after `revision`.
 struct Quiet {
     revision: i64,
     for_ms: Option<u64>,
@@ -48,11 +49,11 @@ impl Worker {
         Self { queue, lease, seen_ms: BTreeMap::new(), sweep_at_ms: 0 }
     }
 
-    /// Waits for jobs, without a request meanwhile, and takes the first `most` (up to [`MAX_BATCH`]). Given up or failed half
-    /// way, it may have claimed some: they come back as dropped claims do.
+    /// Waits for jobs without polling, and claims the first `most` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
+    /// or failed call are requeued like dropped claims.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; [`Error::Foreign`]; what any call may come to.
+    /// [`Error::SessionLost`], [`Error::Foreign`], or any request error.
     pub async fn claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
         loop {
             match self.try_claim(most).await {
@@ -70,10 +71,10 @@ impl Worker {
         }
     }
 
-    /// The same, and none if none is ready.
+    /// Claims ready jobs without waiting. The result may be empty.
     ///
     /// # Errors
-    /// As [`Worker::claim`]; [`Error::Contended`].
+    /// Same as [`Worker::claim`], or [`Error::Contended`].
     pub async fn try_claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
         txn::check_batch(most)?;
         if self.queue.home.store.steady_ms() >= self.sweep_at_ms {
@@ -93,11 +94,11 @@ impl Worker {
         }
     }
 
-    /// Those of them that nobody else takes first.
+    /// Claims the jobs in `ready` that no other worker claims first.
     async fn take(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
         let (Queue { home, options }, lease) = (&self.queue, self.lease.id());
         let mut tickets = ready.iter().map(decode).collect::<Result<Vec<Ticket>, _>>()?;
-        // A job that kills its worker fails all of its batch. So each has its last attempt alone.
+        // A job that crashes its worker fails the whole batch, so last attempts run alone.
         if let Some(last) = tickets.iter().position(|ticket| ticket.attempts >= options.max_attempts.max(2) - 1) {
             tickets.truncate(last.max(1));
         }
@@ -144,7 +145,7 @@ impl Worker {
                 let (terms, since_ms) =
                     (ticket.claim.unwrap_or_default(), *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms));
                 seen_ms.insert(kv.mod_revision, since_ms);
-                // Two clocks may run apart by a thousandth, and each is rounded.
+                // Allow for 0.1% clock drift, and for rounding on both clocks.
                 let left_ms = (since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2).saturating_sub(now_ms);
                 let why = match (alive.contains(&terms.lease), left_ms) {
                     (false, _) => "its worker is gone",

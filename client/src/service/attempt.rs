@@ -1,4 +1,4 @@
-//! The bodies of one call: what was sent can be sent again, and how the answer ends is told.
+//! Body wrappers that make a request replayable and report how a response ends.
 
 use std::{
     collections::VecDeque,
@@ -12,10 +12,10 @@ use http::{HeaderMap, Request, request::Parts};
 use http_body::{Body as _, Frame};
 use tonic::{Code, Status, body::Body};
 
-/// Longer requests are sent once: to keep them would take too much memory.
+/// Larger requests are not buffered for retries, to bound memory.
 const MAX_KEPT: usize = 4 << 20;
 
-/// What is sent. One message is there as a whole from the beginning; of a stream only the beginning is.
+/// A buffered request: complete for a unary call, and only the start for a stream.
 pub(super) struct Outgoing {
     parts: Parts,
     data: Vec<Bytes>,
@@ -52,14 +52,14 @@ impl Outgoing {
         self.rest.is_none()
     }
 
-    /// The request; of a stream only once, the next one would lack what was sent.
+    /// Builds the request. For a stream, call it only once: the unbuffered part cannot be replayed.
     pub(super) fn request(&mut self) -> Request<Body> {
         let body = Resumed { data: self.data.clone().into(), rest: self.rest.take() };
         Request::from_parts(self.parts.clone(), Body::new(body))
     }
 }
 
-/// What was read of a body, and what follows.
+/// A body's buffered frames, followed by its remainder.
 struct Resumed {
     data: VecDeque<Bytes>,
     rest: Option<Body>,
@@ -84,7 +84,7 @@ impl http_body::Body for Resumed {
     }
 }
 
-/// An answer that tells how it ended: with which code, or that its connection was lost. Dropped before, it tells nothing.
+/// A response body that reports its final status or a lost connection. Reports nothing if dropped early.
 pub(super) struct Ending<F> {
     pub(super) body: Body,
     pub(super) tell: Option<F>,
@@ -115,7 +115,7 @@ impl<F: FnOnce(Code) + Unpin> http_body::Body for Ending<F> {
     }
 }
 
-/// What gRPC says of how a call went, where it says so.
+/// Returns the `grpc-status` code, if present.
 pub(super) fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }

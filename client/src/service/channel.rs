@@ -1,4 +1,4 @@
-//! A channel to a service: each call goes to an instance that can take it.
+//! A gRPC channel that balances calls over a service's instances.
 
 use std::{
     collections::BTreeMap,
@@ -27,36 +27,35 @@ use crate::{
     locked,
 };
 
-/// Between looks at who may come back, as [`Outliers::sweep`] wants it.
+/// Interval between calls to [`Outliers::sweep`].
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// Which calls may go out twice.
+/// Which calls may be retried.
 #[derive(Clone)]
 pub enum Repeatable {
-    /// Those that reached no instance: its connection could not be made.
+    /// Only calls that were never sent because connecting failed.
     Unsent,
-    /// These too, by path (`/package.Service/Method`): done twice they do what they do once.
+    /// Also idempotent calls, selected by path (`/package.Service/Method`).
     Calls(Arc<dyn Fn(&str) -> bool + Send + std::marker::Sync>),
-    /// All: the service does nothing that matters twice.
+    /// All calls: the whole service is idempotent.
     All,
 }
 
-/// How a [`Channel`] chooses, and what it does when a call fails.
+/// Balancing and failure handling options for a [`Channel`].
 #[derive(Clone)]
 pub struct ChannelOptions {
     pub method: Method,
-    /// Instances of this zone first, as [`Balancer::nearest_zone`] has it.
+    /// The preferred zone; see [`Balancer::nearest_zone`].
     pub zone: Option<String>,
-    /// The metadata that holds the key, for methods that send a key always to the same instance.
+    /// Name of the metadata entry that holds the key for hashing methods.
     pub key: Option<&'static str>,
     pub repeatable: Repeatable,
-    /// Calls that go out again, as a share of all, and how many there may be each second beside.
+    /// Retry budget: the fraction of calls, and additional retries per second.
     pub retries: (f64, u32),
     pub outliers: OutlierSettings,
-    /// For a service that many wait for.
+    /// Circuit breaker for the whole service.
     pub breaker: Option<BreakerSettings>,
-    /// A second instance is asked when the first takes longer than this quantile of calls does, within a range. Only for calls that may
-    /// go out twice.
+    /// Hedges a retryable call to a second instance after this latency quantile, clamped to the range.
     pub hedge: Option<(f64, RangeInclusive<Duration>)>,
     pub links: TransportOptions,
 }
@@ -77,10 +76,10 @@ impl Default for ChannelOptions {
     }
 }
 
-/// A channel for clients that tonic makes. Clones share connections and what is known of instances.
+/// A channel for tonic-generated clients. Clones share connections and instance state.
 ///
-/// A call that fails goes out again to others, if it may and the budget allows it: who retries all its calls doubles the trouble of a
-/// service that has too much already. Without an instance that may be called it fails at once.
+/// Failed calls are retried on other instances if they are retryable and the budget allows it; unlimited retries would
+/// worsen an overload. A call fails immediately if no instance is eligible.
 #[derive(Clone)]
 pub struct Channel {
     shared: Arc<Shared>,
@@ -108,8 +107,10 @@ struct State {
 type Answer = Result<Response<Body>, transport::Error>;
 
 impl Channel {
+    /// Creates a channel to the discovered service.
+    ///
     /// # Errors
-    /// If a setting is out of its range.
+    /// Fails if a setting is out of range.
     pub fn new(service: &Discovery, options: ChannelOptions) -> Result<Self, balance::Error> {
         let now = Instant::now();
         let seed = rand::random();
@@ -127,7 +128,7 @@ impl Channel {
         };
         let (repeatable, key, links) = (options.repeatable, options.key, options.links);
         let shared = Arc::new(Shared { state: Sync::new(state), repeatable, key, links });
-        // From before the first look, or a change between them would be missed.
+        // Subscribe before the first read, so that no change is missed.
         let mut news = service.subscribe();
         shared.learn(service);
         let (held, mut dropped) = oneshot::channel();
@@ -139,7 +140,7 @@ impl Channel {
                     _ = &mut dropped => return,
                     changed = news.next() => match changed {
                         Ok(()) => task.learn(&service),
-                        // The instances that are known go on to be called.
+                        // Keep using the known instances.
                         Err(error) => {
                             tracing::error!(%error, "a channel hears nothing more of its service");
                             let _ = (&mut dropped).await;
@@ -155,7 +156,7 @@ impl Channel {
 }
 
 impl State {
-    /// After who there is, or who may be called, has changed.
+    /// Updates the balancer after a change in instances or ejections.
     fn update(&mut self, now: Instant) {
         let instances = self.outliers.update(&self.discovered, now);
         if let Err(error) = self.balancer.update(instances) {
@@ -182,18 +183,18 @@ impl State {
     }
 }
 
-/// Whether a call that ended so says something about who was called, rather than about the call.
+/// Returns whether the code indicates a faulty instance rather than a bad request.
 fn is_its_fault(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Internal | Code::DataLoss)
 }
 
-/// What became of an attempt, as far as its headers say.
+/// The outcome of an attempt, according to its headers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Answered,
-    /// Nobody got it.
+    /// No instance received it.
     Unsent,
-    /// Somebody may have done it.
+    /// An instance may have executed it.
     Lost,
 }
 
@@ -209,7 +210,7 @@ fn fate(answer: &Answer) -> Fate {
 }
 
 impl Shared {
-    /// Looks who there is now.
+    /// Refreshes instances and connections from discovery.
     fn learn(&self, service: &Discovery) {
         let (found, rejected) = service.instances();
         for one in rejected {
@@ -274,7 +275,7 @@ impl Shared {
         }
     }
 
-    /// Somebody who was not tried, and the way there.
+    /// Picks an untried instance and returns its channel.
     fn choose(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
         let pick = state.balancer.pick_other(key, tried).map_err(refuse)?;
@@ -283,7 +284,7 @@ impl Shared {
         link.unwrap_or_else(|| Err("it has just left".to_owned())).map_err(Status::unavailable)
     }
 
-    /// Waits for the first call, and from some time on for a second one too. Which of those who were tried answered, and what.
+    /// Races `first` against a hedge sent after `delay`. Returns the winner's index in `tried` and its response.
     async fn hedged(
         &self,
         first: impl Future<Output = Answer>,
@@ -318,7 +319,7 @@ impl Shared {
                 return Err(Status::from_error(Box::new(error)));
             }
         };
-        // An answer without a message says all in its headers.
+        // A trailers-only response carries its status in the headers.
         if let Some(code) = code_of(response.headers()) {
             locked(&self.state).ended(pick.id(), permit, code);
             return Ok(response);

@@ -19,15 +19,15 @@ const MIN_FIRST_WAIT: Duration = Duration::from_secs(3);
 /// The lease only identifies the registration, and must not expire.
 const LEASE_TTL: Duration = Duration::from_secs(50 * 365 * 24 * 3_600);
 
-/// What the cluster asks an instance. Its members connect only to what `--health-checks-targets` allows them.
+/// A health probe. Members connect only to targets allowed by `--health-checks-targets`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Check {
-    /// A URL, `http://HOST:PORT/PATH`, that answers with 200 to 299.
+    /// A URL, `http://HOST:PORT/PATH`, that must return a 2xx status.
     Http(String),
-    /// An address, `HOST:PORT`, that takes connections.
+    /// An address, `HOST:PORT`, that must accept connections.
     Tcp(String),
-    /// An address whose `grpc.health.v1.Health` says that it serves.
+    /// An address whose `grpc.health.v1.Health` must report serving.
     Grpc(String),
 }
 

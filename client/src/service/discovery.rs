@@ -1,4 +1,4 @@
-//! Who offers a service now.
+//! Tracks a service's instances.
 
 use crate::{Cache, CacheOptions, ChangeListener, Client, Error, Keys, balance::Instance};
 
@@ -6,23 +6,23 @@ use super::{BadRecord, Record};
 
 /// A live, ordered set of instances. Clones share it.
 ///
-/// While the cluster cannot be reached it stays as it was last: services go on calling each other.
+/// While the cluster is unreachable, the last known set is kept, so services can still call each other.
 #[derive(Clone)]
 pub struct Discovery {
     cache: Cache,
-    /// Of all keys.
+    /// Length of the key prefix.
     prefix: usize,
 }
 
-/// An instance and its name among those of its service.
+/// A discovered instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// What follows the service in its key: the address, unless somebody else chose.
+    /// The part of the key after the service name; usually the address.
     pub id: String,
     pub record: Record,
 }
 
-/// A key of the service that names no instance.
+/// A key under the service that is not a valid instance.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("instance {id} is ignored: {why}")]
 pub struct Rejected {
@@ -31,17 +31,17 @@ pub struct Rejected {
 }
 
 impl Discovery {
-    /// Reads who there is, and follows it.
+    /// Reads the service's instances and starts watching them.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn begin(client: &Client, service: &str) -> Result<Self, Error> {
         let prefix = format!("{service}/");
         let length = prefix.len();
         Ok(Self { cache: Cache::fill(client, Keys::prefix(prefix), CacheOptions::default()).await?, prefix: length })
     }
 
-    /// All instances, also those that want no calls, by id; and what was no instance.
+    /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.
     #[must_use]
     pub fn instances(&self) -> (Vec<Found>, Vec<Rejected>) {
         let (mut found, mut rejected) = (Vec::new(), Vec::new());
@@ -57,23 +57,23 @@ impl Discovery {
         (found, rejected)
     }
 
-    /// Tells whenever something about the instances has changed.
+    /// Subscribes to instance changes.
     #[must_use]
     pub fn subscribe(&self) -> ChangeListener {
         self.cache.subscribe()
     }
 
-    /// Waits until all is seen that was registered before this was called.
+    /// Waits until all earlier registrations are visible.
     ///
     /// # Errors
-    /// As [`Cache::refresh`].
+    /// Same as [`Cache::refresh`].
     pub async fn refresh(&self) -> Result<(), Error> {
         self.cache.refresh().await
     }
 }
 
 impl Found {
-    /// As balancers see it.
+    /// Converts to a balancer instance.
     #[must_use]
     pub fn instance(&self) -> Instance {
         let Record { weight, zone, healthy, .. } = &self.record;

@@ -1,4 +1,4 @@
-//! Services: who offers one, who can be called now, and a channel that calls them.
+//! Service registration, discovery and load-balanced channels.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -13,10 +13,10 @@
 //! # drop((registration, channel)); Ok(()) }
 //! ```
 //!
-//! An instance is one key, `SERVICE/ADDRESS`, with the JSON that the `naming` package of etcd's client for Go writes and reads: services
-//! in Go see those of this crate, and the other way round. The key hangs on a session of its own, so an instance whose process died is
-//! gone after [`SessionOptions::grace`](crate::SessionOptions::grace). One that cannot say that it lives, for it knows nothing of this crate, is
-//! asked by the cluster: [`Client::register_checked`](crate::Client::register_checked).
+//! An instance is one key, `SERVICE/ADDRESS`, in the JSON format of etcd's Go `naming` package, so Go and Rust services
+//! can discover each other. The key has its own session and is deleted
+//! [`SessionOptions::grace`](crate::SessionOptions::grace) after its process dies. The cluster can probe instances that
+//! cannot hold a session: see [`Client::register_checked`](crate::Client::register_checked).
 
 mod attempt;
 mod channel;

@@ -1,7 +1,7 @@
-//! What stands in the key of an instance.
+//! The stored record of an instance.
 //!
-//! `{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}`: the names of etcd's
-//! `naming` package for Go, whose readers pass over what is in `Metadata`. A field that is missing has its value of [`Record::new`].
+//! `{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}`
+//! follows etcd's Go `naming` package, whose readers ignore `Metadata`. Missing fields default as in [`Record::new`].
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 /// The longest record that is read.
 const MAX_BYTES: usize = 64 << 10;
 
-/// One instance of a service, as it tells of itself.
+/// The description that a service instance publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Where it is called, as `host:port` or with a scheme.
+    /// The address, as `host:port` or with a scheme.
     pub address: String,
-    /// How much it takes, compared to the others. At 0 it takes no new calls, and ends those that it has.
+    /// Relative share of calls. At 0 the instance finishes current calls and gets no new ones.
     pub weight: u32,
-    /// Where it runs; empty if that does not matter.
+    /// The instance's zone, or empty.
     pub zone: String,
-    /// Whether it wants calls. One that does not stays in its place.
+    /// Whether the instance accepts calls. An unhealthy instance keeps its position in balancers.
     pub healthy: bool,
-    /// Whatever else others should know.
+    /// Arbitrary metadata.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Why a record is passed over.
+/// Why a record is ignored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
     #[error("it has {0} bytes, and may have {MAX_BYTES}")]
@@ -39,7 +39,7 @@ pub enum BadRecord {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Update {
-    /// Zero: an address is added. Who deletes one deletes the key.
+    /// Always 0 (add). Removal deletes the key instead.
     #[serde(default)]
     op: u8,
     #[serde(default)]
@@ -48,7 +48,7 @@ struct Update {
     metadata: Option<Metadata>,
 }
 
-/// Others write there what they like; only an object can be ours.
+/// Other clients may store any JSON here.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Metadata {
@@ -82,7 +82,7 @@ impl Record {
         Self { address: address.into(), weight: 1, zone: String::new(), healthy: true, labels: BTreeMap::new() }
     }
 
-    /// Its JSON.
+    /// Serializes the record as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { address, weight, zone, healthy, labels } = self.clone();
@@ -90,10 +90,10 @@ impl Record {
         serde_json::to_vec(&Update { op: 0, addr: address, metadata }).expect("names are strings")
     }
 
-    /// Reads what anybody may have written.
+    /// Parses a record written by any client.
     ///
     /// # Errors
-    /// If no instance can be called by it.
+    /// Fails if the record is too long, is malformed or has no address.
     pub fn decode(value: &[u8]) -> Result<Self, BadRecord> {
         if value.len() > MAX_BYTES {
             return Err(BadRecord::TooLong(value.len()));

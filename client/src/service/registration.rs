@@ -1,4 +1,4 @@
-//! One instance, and the key that says so.
+//! Keeps a service instance registered.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,12 +8,12 @@ use tokio::sync::{oneshot, watch};
 use super::Record;
 use crate::{Client, Delete, Error, Field, Session, SessionOptions, store::until_lost};
 
-/// Before it is tried again to say what could not be said.
+/// Delay before retrying a failed write.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// An instance that others can find, until this is dropped.
+/// Keeps an instance discoverable until dropped.
 ///
-/// It hangs on a session of its own. If the session is lost or the key is deleted, the instance registers again.
+/// It has its own session. If the session is lost or the key is deleted, the instance registers again.
 #[must_use = "the instance is gone when this is dropped"]
 pub struct Registration {
     record: watch::Sender<Record>,
@@ -32,18 +32,18 @@ struct Keeper {
 }
 
 impl Registration {
-    /// Comes back when others can find it.
+    /// Registers an instance, and returns once it is discoverable.
     ///
     /// # Errors
-    /// What any call may come to.
+    /// Fails if the request fails.
     pub async fn begin(client: &Client, service: &str, record: Record) -> Result<Self, Error> {
         Self::begin_with(client, service, record, SessionOptions::default()).await
     }
 
-    /// The same, with a session that is noticed to be over sooner or later.
+    /// Registers an instance with custom session timeouts.
     ///
     /// # Errors
-    /// As [`Registration::begin`].
+    /// Same as [`Registration::begin`].
     pub async fn begin_with(
         client: &Client,
         service: &str,
@@ -63,7 +63,7 @@ impl Registration {
         Ok(Self { record, said: seen, leave: Some(leave), left })
     }
 
-    /// Says something else of the instance; that its address changes too is allowed. Comes back when others can see it.
+    /// Changes the record, including its address if needed, and waits until it is published.
     pub async fn update(&mut self, change: impl FnOnce(&mut Record)) {
         self.record.send_modify(change);
         let wanted = self.record.borrow().clone();
@@ -71,13 +71,13 @@ impl Registration {
         let _ = self.said.wait_for(|said| said.as_ref() == Some(&wanted)).await;
     }
 
-    /// The record that was said last, which others see.
+    /// Returns the last published record.
     #[must_use]
     pub fn record(&self) -> Option<Record> {
         self.said.borrow().clone()
     }
 
-    /// Comes back when nobody finds it any more. Calls that are under way may still come.
+    /// Deregisters the instance and waits until it is removed. In-flight calls may still arrive.
     pub async fn leave(mut self) {
         self.leave = None;
         let _ = (&mut self.left).await;
@@ -105,7 +105,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Takes a key away, unless another process has registered the same address since.
+    /// Deletes the key, unless another process has since registered the same address.
     async fn unsay(&self, session: &Session, record: &Record) -> Result<(), Error> {
         let key = self.key(record);
         let is_ours = Field::lease(key.clone()).equals(session.id());

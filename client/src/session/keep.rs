@@ -1,4 +1,4 @@
-//! The task that keeps a session: it beats, and when nothing comes back it goes to another member.
+//! A session's keep-alive task: sends heartbeats, and fails over when responses stop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,15 +15,15 @@ use crate::{
     call::{Fate, Link, Repeat, attempt, is_broken, judge},
 };
 
-/// A member that is silent for so long is left, unless beats are rarer: its machine may be gone without a word, and another one must be
-/// found while what was promised still holds.
+/// Silence before failover, scaled for other heartbeat intervals. A member can vanish without closing the connection,
+/// and a replacement is needed before the session's guarantee expires.
 const PATIENCE: Duration = Duration::from_millis(1_200);
-/// Between attempts to reach a member.
+/// Delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long a session that is closed waits for the server to say so. It ends by itself otherwise.
+/// How long to wait for the server to confirm a close. The session expires otherwise.
 const FAREWELL: Duration = Duration::from_secs(2);
 
-/// What keeps a session.
+/// State of the keep-alive task.
 struct Keeper {
     client: Client,
     options: SessionOptions,
@@ -31,7 +31,7 @@ struct Keeper {
     session: i64,
     /// Number of the last stream.
     streams: u64,
-    /// The server has no sessions: it is a lease.
+    /// The server does not support sessions, so a lease is used.
     is_lease: bool,
     closing: Arc<Notify>,
 }
@@ -39,11 +39,11 @@ struct Keeper {
 enum End {
     Closed,
     Lost,
-    /// Nothing comes back from this member.
+    /// The member stopped responding.
     Broken,
 }
 
-/// Begins a session, and the task that keeps it until `dropped` or told to close. Its id, and whether it is but a lease.
+/// Opens a session and keeps it alive until dropped or closed. Returns its ID and whether it is a plain lease.
 pub(super) async fn begin(
     client: &Client,
     options: SessionOptions,
@@ -78,18 +78,18 @@ impl Keeper {
     async fn grant_lease(&mut self) -> Result<(), Error> {
         let ttl = i64::try_from(self.options.ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
-        // One that is granted twice ends by itself.
+        // Safe to retry: a duplicate lease expires.
         let granted: pb::LeaseGrantResponse =
             self.client.call("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await?;
         self.session = granted.id;
         self.is_lease = true;
-        // The only time that counts: no server hears of its stream's end.
+        // Only the TTL matters: closing the stream does not end a lease.
         self.options.ttl = Duration::from_secs(u64::try_from(granted.ttl).unwrap_or(0));
         self.options.grace = self.options.ttl;
         Ok(())
     }
 
-    /// Opens the next stream. None: the session is over.
+    /// Opens the next stream. Returns `None` if the session has ended.
     async fn open(&mut self, link: &Link) -> Result<Option<Stream>, Status> {
         self.streams += 1;
         self.life.pulse(|pulse, now_ms| pulse.open(now_ms));
@@ -118,7 +118,7 @@ impl Keeper {
                 End::Lost => break,
                 End::Broken => self.client.leave(&link, false),
             }
-            // The old stream stays until another one is there: its end would shorten the session's life.
+            // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             match self.reopen(&mut dropped).await {
                 Some(next) => (stream, link) = next,
                 None => break,
@@ -128,7 +128,7 @@ impl Keeper {
         self.life.news.send_replace(());
     }
 
-    /// Beats until something ends it.
+    /// Sends heartbeats until the session or stream ends.
     async fn hold(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> End {
         let mut beats = tokio::time::interval(self.options.grace / 3);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,7 +162,8 @@ impl Keeper {
         }
     }
 
-    /// Another stream, at whichever member answers. None: the session is over, or was not heard of for all of its time.
+    /// Opens a stream on any responsive member. Returns `None` if the session ended or its TTL passed without a
+    /// response.
     async fn reopen(&mut self, dropped: &mut oneshot::Receiver<()>) -> Option<(Stream, Link)> {
         let mut pause = PAUSE;
         loop {
@@ -173,7 +174,7 @@ impl Keeper {
                 link = self.client.link(until) => link.ok()?,
                 _ = &mut *dropped => return None,
             };
-            // The grace must do for one member that does not answer, and another one that does.
+            // The grace period must cover one unresponsive member and one successful attempt.
             match timeout(self.options.grace / 3, self.open(&link)).await {
                 Ok(Ok(Some(stream))) => return Some((stream, link)),
                 Ok(Ok(None)) => return None,

@@ -1,4 +1,5 @@
-//! Sessions: what hangs on one is gone soon after its holder, and its holder knows for how long nobody else can have it.
+//! Sessions. Their keys are deleted soon after the holder dies, and the holder knows how long they are guaranteed to
+//! remain.
 
 mod audit;
 mod keep;
@@ -21,16 +22,16 @@ use tokio::{
 
 use crate::{Client, Election, Error, Mutex, RwLock, Semaphore, locked};
 
-/// How soon a session ends that is not heard of.
+/// Session timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionOptions {
-    /// When nothing is heard of its holder: the machine is gone, the link is cut. 1 s to 24 h.
+    /// Expiry time when the holder goes silent, as in a machine failure or partition. 1 s to 24 h.
     pub ttl: Duration,
-    /// When its holder's connection was closed: the process is gone. 100 ms to `ttl`. So long is also the most that the holder may
-    /// rely on without hearing of the cluster.
+    /// Expiry time after the holder's connection closes, as in a process crash. 100 ms to `ttl`. Also the longest that
+    /// the holder can rely on the session without a response.
     pub grace: Duration,
-    /// What others wait longer than the holder was told, so that what it sent before has arrived; for resources that cannot look at a
-    /// fencing token.
+    /// Extra delay before other clients take over, so that the holder's in-flight requests arrive first. For resources
+    /// that cannot check a fencing token.
     pub delay: Duration,
 }
 
@@ -40,11 +41,10 @@ impl Default for SessionOptions {
     }
 }
 
-/// A session, alive until the last clone of it is dropped or closed.
+/// A session, alive until it is closed or its last clone is dropped.
 ///
-/// A task beats for it over a stream to one member. When that breaks it opens another, at the next member; the cluster
-/// gives it [`SessionOptions::grace`] for that. Where the cluster is not heard of at all it lives for
-/// [`SessionOptions::ttl`].
+/// A task sends heartbeats on a stream to one member. If the stream breaks, it has [`SessionOptions::grace`] to
+/// reconnect to another. If the whole cluster is silent, the session lasts for [`SessionOptions::ttl`].
 #[derive(Clone)]
 pub struct Session {
     inner: Arc<Inner>,
@@ -53,7 +53,7 @@ pub struct Session {
 struct Inner {
     client: Client,
     id: i64,
-    /// The server has no sessions: it is a lease.
+    /// The server does not support sessions, so a lease is used.
     is_plain: bool,
     life: Arc<Life>,
     closing: Arc<Notify>,
@@ -62,11 +62,11 @@ struct Inner {
     _held: tokio::sync::oneshot::Sender<()>,
 }
 
-/// What its task knows of a session.
+/// Session state shared with the keep-alive task.
 struct Life {
     began: Instant,
     pulse: Sync<Heartbeat>,
-    /// Rises with each promise, and when it is over.
+    /// Signalled on each renewal and when the session ends.
     news: watch::Sender<()>,
 }
 
@@ -85,11 +85,11 @@ impl Life {
 }
 
 impl Session {
-    /// Begins a session. Against a plain etcd it is a lease that is kept alive: then `grace` and `delay` have no effect, and `ttl` is
-    /// rounded up to a second, 2 s at least.
+    /// Opens a session. On etcd it is a renewed lease: `grace` and `delay` have no effect, and `ttl` is rounded up to
+    /// whole seconds, at least 2.
     ///
     /// # Errors
-    /// [`Error::Refused`] if a time is out of its range; what any call may come to.
+    /// [`Error::Refused`] if a timeout is out of range, or any request error.
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
         let life = Arc::new(Life { began: Instant::now(), pulse: Sync::default(), news: watch::Sender::new(()) });
         let (held, dropped) = tokio::sync::oneshot::channel();
@@ -101,25 +101,25 @@ impl Session {
         Ok(Self { inner })
     }
 
-    /// Ends it for all of its clones, and comes back when what hung on it is gone.
+    /// Closes the session for all clones, and waits until its keys are deleted.
     pub async fn close(self) {
         self.inner.closing.notify_one();
         self.ended().await;
     }
 
-    /// That of its lease: whatever is put with it goes when the session ends.
+    /// Returns the lease ID. Keys attached to it are deleted when the session ends.
     #[must_use]
     pub fn id(&self) -> i64 {
         self.inner.id
     }
 
-    /// Whether others may have what hangs on it, by the clock of this moment: true also right after the process was asleep.
+    /// Returns the state by the local clock. Accurate even right after a process pause.
     #[must_use]
     pub fn state(&self) -> State {
         self.inner.life.state()
     }
 
-    /// Comes back when it is over.
+    /// Completes when the session ends.
     pub async fn ended(&self) {
         let mut news = self.inner.life.news.subscribe();
         while self.state() != State::Lost {
@@ -129,13 +129,13 @@ impl Session {
         }
     }
 
-    /// Comes back as soon as others may have what hangs on it: the session is in jeopardy, or over.
+    /// Completes when the session is in jeopardy or has ended, so other clients may hold its locks.
     pub async fn unprotected(&self) {
         self.unprotected_within(Duration::ZERO).await;
     }
 
-    /// Comes back as soon as others may have what hangs on it in so short a time, unless the cluster is heard of before: for work that
-    /// needs a while to stop. More than a third of `grace` is short also when all is well.
+    /// Completes when the session will be in jeopardy within `notice` unless renewed, for work that takes time to stop.
+    /// A `notice` above a third of `grace` can fire on a healthy session.
     pub async fn unprotected_within(&self, notice: Duration) {
         let life = &self.inner.life;
         let notice_ms = u64::try_from(notice.as_millis()).unwrap_or(u64::MAX);
@@ -150,7 +150,7 @@ impl Session {
         }
     }
 
-    /// A lock that one may hold at a time.
+    /// Returns an exclusive lock.
     #[must_use]
     pub fn mutex(&self, name: impl Into<String>) -> Mutex {
         Mutex::new(self, name.into())
@@ -162,7 +162,7 @@ impl Session {
         RwLock::new(self, name.into())
     }
 
-    /// A lock that as many as `permits` may hold at a time. All who use it must say the same number.
+    /// Returns a lock for up to `permits` holders. All users must pass the same number.
     #[must_use]
     pub fn semaphore(&self, name: impl Into<String>, permits: u32) -> Semaphore {
         Semaphore::new(self, name.into(), permits)

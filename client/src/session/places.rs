@@ -1,7 +1,7 @@
-//! The places that a session has in lines: their numbers, and which of them are to be given back.
+//! Tracks a session's waiter IDs and pending lock releases.
 //!
-//! A key that is made and deleted all the time is one key for the store; as many keys would be in the way of whoever reads the line. A
-//! number is used again only when no request is under way any more that could mean the place by it.
+//! IDs are reused because many distinct deleted keys would slow reads of the queue. An ID is reused only when no
+//! in-flight request can refer to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,18 +15,18 @@ use conclave_proto::conclave::v1::ReleaseRequest;
 const MAX_RETIRED: usize = 64;
 const RETIRED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// A place that is to be given back.
+/// A pending release.
 #[derive(Debug)]
 pub(crate) struct Left {
     pub(crate) request: ReleaseRequest,
-    /// Its number, if that may be used again afterwards.
+    /// The waiter ID, if it can be reused afterwards.
     pub(crate) number: Option<u64>,
 }
 
-/// Numbers that are in use, or will not be used again, are in nobody's list.
+/// A session's waiter IDs. `free` excludes those in use or retired.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
-    /// The highest that was ever in use.
+    /// The highest ID ever allocated.
     last: u64,
     free: BTreeSet<u64>,
     left: Vec<Left>,
@@ -51,7 +51,7 @@ impl Places {
         held.chain(self.retired.iter().map(|(key, _)| (key.clone(), None))).collect()
     }
 
-    /// From 1 on.
+    /// Allocates an ID, starting at 1.
     pub(crate) fn take(&mut self) -> u64 {
         self.free.pop_first().unwrap_or_else(|| {
             self.last += 1;
@@ -59,17 +59,17 @@ impl Places {
         })
     }
 
-    /// None: it must not be used again.
+    /// Frees an ID. `None` stands for one that must not be reused.
     pub(crate) fn give_back(&mut self, place: Option<u64>) {
         self.free.extend(place);
     }
 
-    /// For whoever asks the server next.
+    /// Queues a release for the next request.
     pub(crate) fn leave(&mut self, left: Left) {
         self.left.push(left);
     }
 
-    /// As many as `most` of those that nobody has taken yet.
+    /// Takes up to `most` pending releases.
     pub(crate) fn take_left(&mut self, most: usize) -> Vec<Left> {
         self.left.split_off(self.left.len().saturating_sub(most))
     }

@@ -1,45 +1,45 @@
-//! What a session's holder may believe, by its own clock. Pure: the time is handed in, in ms.
+//! Tracks how long a session is safe by the holder's clock. Callers pass the time in milliseconds.
 
 use std::collections::VecDeque;
 
-/// Beats that may be without an answer; older ones are forgotten, and nothing is lost by it.
+/// Maximum unacknowledged heartbeats tracked. Dropping older ones is safe.
 const MAX_UNANSWERED: usize = 64;
 
-/// Whether others may have what hangs on a session.
+/// Whether a session's locks and keys are safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// They cannot.
+    /// No other client can hold its locks.
     Alive,
-    /// They may soon, or already: the cluster has not been heard of for a while. It may become alive again.
+    /// The cluster has not responded recently, so the locks may be lost. The session may recover.
     InJeopardy,
-    /// It is over.
+    /// The session has ended.
     Lost,
 }
 
-/// The beats of a session and what was promised in answer to them.
+/// Tracks a session's heartbeats and the safe periods granted in response.
 ///
-/// A promise counts from when its beat was *sent*: the server made it later than that, and keeps it for longer. [`Session`](crate::Session)
-/// has one; it is public for those who speak the protocol by other means. All times are ms of the same clock.
+/// A period counts from when its heartbeat was *sent*, so it ends before the server's does. [`Session`](crate::Session)
+/// uses this type; it is public for other implementations of the protocol. All times are milliseconds on one clock.
 #[derive(Debug, Default)]
 pub struct Heartbeat {
     number: u64,
     sent: VecDeque<(u64, u64)>,
-    /// Nobody else has what hangs on the session before.
+    /// The session cannot expire before this time.
     safe_until_ms: u64,
-    /// When the last beat was sent that was answered.
+    /// Send time of the last acknowledged heartbeat.
     heard_ms: u64,
     lost: bool,
 }
 
 impl Heartbeat {
-    /// A beat is sent now; its number.
+    /// Records a sent heartbeat and returns its number.
     pub fn beat(&mut self, now_ms: u64) -> u64 {
         self.number += 1;
         self.note(self.number, now_ms);
         self.number
     }
 
-    /// A stream is opened now: its answer counts as that of beat 0.
+    /// Records a new stream, whose first response acknowledges heartbeat 0.
     pub fn open(&mut self, now_ms: u64) {
         self.sent.clear();
         self.note(0, now_ms);
@@ -52,7 +52,7 @@ impl Heartbeat {
         self.sent.push_back((number, now_ms));
     }
 
-    /// An answer with its promise. One that nobody waits for says nothing.
+    /// Records a response that grants `safe_ms`. Responses to unknown heartbeats grant nothing.
     pub fn answered(&mut self, number: u64, safe_ms: u64) {
         while let Some((sent, at_ms)) = self.sent.pop_front() {
             if sent == number {
@@ -66,7 +66,7 @@ impl Heartbeat {
         }
     }
 
-    /// The session is over, and stays so.
+    /// Marks the session as permanently lost.
     pub fn end(&mut self) {
         self.lost = true;
     }
@@ -82,13 +82,13 @@ impl Heartbeat {
         }
     }
 
-    /// When the last promise is over.
+    /// Returns when the safe period ends.
     #[must_use]
     pub fn safe_until_ms(&self) -> u64 {
         self.safe_until_ms
     }
 
-    /// Since when the cluster has not been heard of.
+    /// Returns the time since the last acknowledged heartbeat was sent.
     #[must_use]
     pub fn silent_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.heard_ms)
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(pulse.safe_until_ms(), 2_000, "it was overtaken, and is forgotten");
         pulse.answered(99, 9_000);
         assert_eq!((pulse.safe_until_ms(), pulse.silent_ms(1_900)), (2_000, 500));
-        // The answer comes late: what it promised is over already.
+        // A late response, whose safe period has already ended.
         let late = pulse.beat(2_100);
         pulse.answered(late, 100);
         assert_eq!(pulse.state(2_300), State::InJeopardy);

@@ -1,4 +1,4 @@
-//! One stream by which a session is held: Conclave's, or the renewals of a lease where the server has no sessions.
+//! A session's heartbeat stream: Conclave's protocol, or lease keep-alives if the server has no sessions.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,7 +20,7 @@ pub(super) enum Stream {
         out: mpsc::Sender<HoldRequest>,
         answers: Streaming<HoldResponse>,
     },
-    /// Answers have no numbers, but their order.
+    /// Responses are unnumbered and matched by order.
     Lease {
         out: mpsc::Sender<LeaseKeepAliveRequest>,
         answers: Streaming<LeaseKeepAliveResponse>,
@@ -41,7 +41,7 @@ fn millis(time: Duration) -> i64 {
 }
 
 impl Stream {
-    /// `session`: 0 for a new one. The first answer is that of beat 0.
+    /// Opens a stream for `session`, or a new session if it is 0. The first response acknowledges heartbeat 0.
     pub(super) async fn of_session(
         client: &Client,
         link: &Link,
@@ -64,7 +64,7 @@ impl Stream {
         Ok(Self::Lease { out, answers, asked: VecDeque::from([0]), id })
     }
 
-    /// One that cannot be sent is not missed: the next one says as much.
+    /// Sends a heartbeat if possible. The next one makes up for a dropped one.
     pub(super) fn beat(&mut self, number: u64) {
         match self {
             Self::Session { out, .. } => {
@@ -78,7 +78,7 @@ impl Stream {
         }
     }
 
-    /// Says that the session is over. False: that has to be said by other means.
+    /// Sends a close request. Returns false if the caller must end the session another way.
     pub(super) fn close(&mut self) -> bool {
         match self {
             Self::Session { out, .. } => out.try_send(HoldRequest { request: Some(Holding::Close(Close {})) }).is_ok(),
@@ -86,7 +86,7 @@ impl Stream {
         }
     }
 
-    /// None: the stream has ended.
+    /// Returns the next response, or `None` if the stream has ended.
     pub(super) async fn answer(&mut self) -> Result<Option<Answer>, Status> {
         match self {
             Self::Session { answers, .. } => Ok(answers.message().await?.map(|answer| Answer {

@@ -1,4 +1,4 @@
-//! The keys below the name of one queue, topic or ring, and what all of them do with keys.
+//! The key prefix of a queue, topic or ring, and key operations shared by all recipes.
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{Lease, Store, before};
 use crate::{Error, Keys, txn};
 
-/// Of all layouts in `docs/clients/recipe-keys.md`.
+/// Version of the layouts in `docs/clients/recipe-keys.md`.
 const VERSION: u32 = 1;
 const MAX_NAME_BYTES: usize = 128;
-/// Longer times are as long as this, 8,900 years: sums of a few do not overflow.
+/// Durations are capped at about 8,900 years, so that small sums cannot overflow.
 const MAX_MS: u64 = 1 << 48;
 
 /// The value of `NAME/about`.
@@ -57,13 +57,13 @@ impl Home {
         Keys::between(self.key(first), self.key(end))
     }
 
-    /// What follows `NAME/FOLDER/` in a key.
+    /// Returns the part of the key after `NAME/SECTION/`.
     pub(crate) fn rest<'a>(&self, kv: &'a KeyValue) -> &'a str {
         let below = kv.key.get(self.name.len() + 1..).and_then(|below| str::from_utf8(below).ok());
         below.and_then(|below| below.split_once('/')).map_or("", |(_, rest)| rest)
     }
 
-    /// The answers, and the revision of them all.
+    /// Returns the responses and their common revision.
     pub(crate) async fn read<const N: usize>(&self, reads: [RequestOp; N]) -> Result<([RangeResponse; N], i64), Error> {
         let (answers, revision) = self.read_each(reads.into()).await?;
         let mut answers = answers.into_iter();
@@ -85,19 +85,19 @@ impl Home {
         found.kvs.first().map_or(Ok((None, 0)), |kv| Ok((Some(decode(kv)?), kv.mod_revision)))
     }
 
-    /// The revision, if the conditions held.
+    /// Writes conditionally, returning the revision if the conditions held.
     pub(crate) async fn write(&self, compare: Vec<Compare>, success: Vec<RequestOp>) -> Result<Option<i64>, Error> {
         let answer = self.store.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
         Ok(answer.succeeded.then(|| answer.header.unwrap_or_default().revision))
     }
 
-    /// Replaces what [`Home::get`] found, unless somebody else did.
+    /// Replaces a value read by [`Home::get`], unless it has changed.
     pub(crate) async fn swap(&self, rest: &str, seen: i64, value: Bytes) -> Result<bool, Error> {
         let key = self.key(rest);
         Ok(self.write(vec![txn::written_at(key.clone(), seen)], vec![txn::put(key, value)]).await?.is_some())
     }
 
-    /// Whether each [`txn::when`] was done, and the revision.
+    /// Returns whether each [`txn::when`] succeeded, and the revision.
     pub(crate) async fn write_each(&self, success: Vec<RequestOp>) -> Result<(Vec<bool>, i64), Error> {
         let answer = self.store.write(TxnRequest { success, ..Default::default() }).await?;
         let done =
@@ -105,7 +105,7 @@ impl Home {
         Ok((done.collect(), answer.header.unwrap_or_default().revision))
     }
 
-    /// Until one of the keys changes, or for so long.
+    /// Waits until one of the keys changes or `ms` elapses.
     pub(crate) async fn wait(&self, lease: &dyn Lease, keys: Keys, after: i64, ms: Option<u64>) -> Result<(), Error> {
         let waited = before(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
         before(lease.ended(), waited).await.ok_or(Error::SessionLost)?.unwrap_or(Ok(()))
@@ -134,7 +134,7 @@ impl Home {
         serde_json::from_value(settings).map_err(|error| self.foreign(error))
     }
 
-    /// Makes it, or gives it other settings; the field `fixed` of them cannot be changed.
+    /// Creates the recipe or updates its settings. The field named by `fixed` cannot change.
     pub(crate) async fn declare(
         &self,
         recipe: &str,
@@ -160,12 +160,12 @@ impl Home {
     }
 }
 
-/// Of something at which others were faster.
+/// Counts retries after write conflicts.
 #[derive(Default)]
 pub(crate) struct Attempts(u32);
 
 impl Attempts {
-    /// Some six seconds.
+    /// About six seconds in total.
     const MOST: u32 = 100;
 
     /// Backs off for a random time, up to twice as long each time and 128 ms at most.
@@ -195,7 +195,7 @@ pub(crate) fn require(is_so: bool, otherwise: &str) -> Result<(), Error> {
     if is_so { Ok(()) } else { Err(Error::BadArgument(otherwise.to_owned())) }
 }
 
-/// Of what becomes a part of keys.
+/// Validates a name that becomes part of a key.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Error> {
     require((1..=MAX_NAME_BYTES).contains(&name.len()), &format!("{what} must have 1 to {MAX_NAME_BYTES} bytes"))
 }

@@ -1,12 +1,13 @@
-//! The one door of queues, topics, placement, commits and their like: transactions, waiting, clocks and chance.
+//! The interface through which recipes access transactions, watches, time and randomness.
 //!
 //! *Invariants*
-//! - These recipes know no socket, clock, task or runtime. Each is a state machine that goes on when it is polled, and the
-//!   simulator runs them as they ship, in its one thread (`docs/decisions/leases-and-locks.md`).
-//! - A write names what it was decided upon, so one that arrives late does no harm. No write reads: an answer that is told a second
-//!   time has no values.
 //!
-//! Applications pass a [`Client`] and a [`Session`], and need nothing of this.
+//! - These recipes use no socket, clock, task or runtime directly, so the simulator runs them unchanged on one thread
+//!   (`docs/decisions/leases-and-locks.md`).
+//! - Each write is conditional on the state that it was based on, so a delayed write is harmless. Writes contain no
+//!   reads, because deduplicated responses omit values.
+//!
+//! Applications can ignore this module and pass a [`Client`] and a [`Session`].
 
 mod home;
 mod nesting;
@@ -24,33 +25,33 @@ pub(crate) use remembered::Remembered;
 
 use crate::{Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
 
-/// Jobs, records or shards that one request holds at most: half of the operations that servers allow by default.
+/// Maximum jobs, records or shards per request: half the servers' default operation limit.
 pub const MAX_BATCH: usize = 64;
-/// Their bytes together; servers take 1.5 MiB by default.
+/// Maximum total size of a batch. Servers accept 1.5 MiB by default.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// What the methods of this crate's traits return: `Box::pin(async move { … })`.
+/// The return type of this crate's async trait methods: `Box::pin(async move { … })`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A cluster and a machine, as a recipe sees them.
 pub trait Store: Send + Sync + 'static {
     /// Linearizable reads, all of one revision.
     fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>>;
-    /// Done at most once. After an error it may have been, or be yet.
+    /// Applies a write at most once. After an error, it may have been or may still be applied.
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
-    /// A write that nobody waits for: it gives back what would go with the lease anyway.
+    /// Sends a background write that releases state which would expire with the lease anyway.
     fn give_back(&self, request: TxnRequest);
-    /// Comes back when one of the keys has changed after this revision, or sooner.
+    /// Completes when a key changes after revision `after`. May wake spuriously.
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;
     fn pause(&self, ms: u64) -> BoxFuture<'_, ()>;
-    /// Never goes back; comparable only within a process. What must be safe depends on this clock alone.
+    /// Monotonic time, comparable only within a process. Safety depends only on this clock.
     fn steady_ms(&self) -> u64;
-    /// Since 1970, as this machine believes.
+    /// Unix time on this machine.
     fn wall_ms(&self) -> u64;
     fn random(&self) -> u64;
 }
 
-/// What a recipe asks of a [`Session`].
+/// The parts of a [`Session`] that recipes need.
 pub trait Lease: Send + Sync + 'static {
     fn id(&self) -> i64;
     fn state(&self) -> State;
@@ -58,7 +59,7 @@ pub trait Lease: Send + Sync + 'static {
     fn ended(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Each as long as a call may take. A session hardly outlives them all.
+/// Each attempt lasts up to the call deadline. A session is unlikely to outlive them all.
 const GIVE_BACK_ATTEMPTS: usize = 100;
 
 impl Store for Client {
@@ -127,7 +128,7 @@ impl Lease for Session {
     }
 }
 
-/// The work, unless `end` comes first; then it is dropped where it waits.
+/// Runs `work`, or cancels it and returns `None` if `end` completes first.
 pub(crate) async fn before<T>(end: impl Future, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;

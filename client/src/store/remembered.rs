@@ -1,5 +1,5 @@
-//! Idempotency keys: `key/KEY` says what came of one, `forget/TIME/KEY` until when. Whoever adds some removes as many whose time is
-//! over, so there are no more than are added in that time.
+//! Idempotency keys: `key/KEY` holds the outcome, and `forget/TIME/KEY` the expiry. Writers delete expired keys as fast
+//! as they add new ones, which bounds the total to one retention period.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{Compare, RangeResponse, RequestOp};
@@ -27,7 +27,7 @@ impl Remembered<'_> {
         [txn::put(self.key(key), outcome), txn::put(self.0.key(format_args!("forget/{until_ms:016}/{key}")), "")]
     }
 
-    /// For [`Remembered::forget`].
+    /// Reads expired keys for [`Remembered::forget`].
     pub(crate) fn read_old(&self) -> RequestOp {
         txn::first(self.0.between("forget/", format_args!("forget/{:016}", self.0.store.wall_ms())), MAX_BATCH)
     }

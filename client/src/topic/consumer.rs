@@ -1,4 +1,4 @@
-//! Groups: an assigner whose shards are the partitions, and an offset for each.
+//! Consumer groups: an assigner with one shard and one offset per partition.
 
 use std::ops::Range;
 
@@ -14,12 +14,12 @@ use crate::{
     txn,
 };
 
-/// Where a group stands in one partition.
+/// A group's position in one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Progress {
-    /// The offsets of the records that are there.
+    /// Offsets of the retained records.
     pub kept: Range<u64>,
-    /// The first that it has not handled. None: it begins with the oldest.
+    /// The first unprocessed offset, or `None` to start at the oldest record.
     pub committed: Option<u64>,
     #[serde(skip)]
     committed_at: i64,
@@ -32,7 +32,7 @@ impl Progress {
 }
 
 impl Topic {
-    /// Who of a group has which partition: [`Assigner::owners`].
+    /// Returns the group's assigner. [`Assigner::owners`] lists each partition's consumer.
     ///
     /// # Errors
     /// [`Error::BadArgument`].
@@ -42,16 +42,16 @@ impl Topic {
         Ok(Assigner { home: self.home.below(format_args!("group/{group}")), shards: self.options.partitions })
     }
 
-    /// Joins a group, of which each gets all records. `name` is for people who look.
+    /// Joins a consumer group. Every group receives all records. `name` is only for display.
     ///
     /// # Errors
-    /// [`Error::SessionLost`]; [`Error::BadArgument`].
+    /// [`Error::SessionLost`] or [`Error::BadArgument`].
     pub async fn consumer(&self, session: &(impl Lease + Clone), group: &str, name: &str) -> Result<Consumer, Error> {
         let member = self.group(group)?.join(session, name, 1).await?;
         Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, turn: 0 })
     }
 
-    /// By partition.
+    /// Returns the group's position in each partition.
     ///
     /// # Errors
     /// [`Error::Foreign`].
@@ -75,11 +75,11 @@ impl Topic {
         Ok(all)
     }
 
-    /// Has a group go on at this offset: back to read again, or forward over what is trimmed or cannot be handled. A batch that
-    /// is under way cannot be committed afterwards.
+    /// Sets a group's offset, to replay records or skip trimmed or unprocessable ones. A batch in progress can then no
+    /// longer be committed.
     ///
     /// # Errors
-    /// [`Error::NoSuch`] if it is neither that of a record nor the end.
+    /// [`Error::NoSuch`] if the offset is neither a retained record nor the end.
     pub async fn seek(&self, group: &str, partition: u32, offset: u64) -> Result<(), Error> {
         self.group(group)?;
         let kept = self.home.get::<Extent>(&self.extent_key(partition)?).await?.0.unwrap_or_default().offsets();
@@ -94,21 +94,21 @@ impl Topic {
     }
 }
 
-/// One of a group. Dropped, its partitions go to the others.
+/// A member of a consumer group. Dropping it passes its partitions to the others.
 pub struct Consumer {
     topic: Topic,
     group: String,
     member: Member,
-    /// The partition that is looked at first.
+    /// The partition to check first.
     turn: u32,
 }
 
-/// Records of one partition that follow each other. They are given again until they are committed.
+/// Consecutive records of one partition, redelivered until committed.
 #[must_use = "what is not committed is given again"]
 pub struct Batch {
-    /// Its number, its fencing token, and whether it is still this consumer's.
+    /// The partition's number, fencing token and ownership state.
     pub partition: Shard,
-    /// That of the first record.
+    /// Offset of the first record.
     pub offset: u64,
     /// Truncate it to commit only a part.
     pub records: Vec<Record>,
@@ -119,11 +119,12 @@ pub struct Batch {
 }
 
 impl Consumer {
-    /// Waits for up to `most` records behind the group's offset; its partitions take turns. They move to others only in here, so no
-    /// batch is handled twice when consumers come and leave in order. It may be given up at any time and asked again.
+    /// Waits for up to `most` records from the group's offset, rotating through partitions. Partitions move only during
+    /// this call, so graceful joins and exits cause no duplicate batches. Cancel-safe.
     ///
     /// # Errors
-    /// [`Error::Trimmed`], each time that partition has its turn, until somebody [seeks](Topic::seek). [`Error::SessionLost`].
+    /// [`Error::Trimmed`] on each turn of a trimmed partition, until a client [seeks](Topic::seek).
+    /// [`Error::SessionLost`].
     pub async fn poll(&mut self, most: usize) -> Result<Batch, Error> {
         txn::check_batch(most)?;
         let (topic, home) = (&self.topic, &self.topic.home);
@@ -163,10 +164,10 @@ impl Consumer {
 }
 
 impl Batch {
-    /// The group goes on behind these records.
+    /// Advances the group's offset past these records.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the partition is another's by now, or its offset was moved.
+    /// [`Error::Fenced`] if the partition was reassigned or its offset changed.
     pub async fn commit(self) -> Result<(), Error> {
         let next = self.offset + self.records.len().min(self.given) as u64;
         let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.seen)];

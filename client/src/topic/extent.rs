@@ -1,4 +1,4 @@
-//! Which offsets a partition has, in *segments* that go whole: retention reads no record. Pure.
+//! Tracks a partition's offsets in *segments*, which retention drops whole without reading records. Performs no I/O.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TopicOptions;
 
-/// A segment is closed at this part of any limit, so there are some fifty at most.
+/// A segment closes at 1/16 of any limit, so there are at most about fifty.
 const SEGMENTS: u64 = 16;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl Extent {
         self.first..self.first.saturating_add(self.sum(|segment| segment.records))
     }
 
-    /// Makes room, and adds these. They are kept even if they alone are too many.
+    /// Applies retention and appends records. New records are kept even if they alone exceed a limit.
     pub(super) fn grow(&mut self, records: u64, bytes: u64, now_ms: u64, keep: &TopicOptions) {
         let age_ms = |segment: &Segment| now_ms.saturating_sub(segment.began_ms);
         while let Some(oldest) = self.segments.front() {

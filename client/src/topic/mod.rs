@@ -1,4 +1,4 @@
-//! Records in the order of their partitions, read by groups of consumers.
+//! A partitioned log of records, read by consumer groups.
 //!
 //! ```no_run
 //! # use conclave_client::{Client, Error, Session, topic::{Record, Topic, TopicOptions}};
@@ -16,11 +16,12 @@
 //! ```
 //!
 //! *Invariants*
-//! - The offsets of a partition have no gaps, and none is used twice.
-//! - A group's offset is moved only by who owns the partition, and only over what it was given.
-//! - A consumer that retention has overtaken is told so.
 //!
-//! Guarantees, costs, failures, and what belongs in Kafka: `docs/clients/recipes.md`.
+//! - A partition's offsets have no gaps and are never reused.
+//! - Only a partition's owner can commit, and only records that it received.
+//! - A consumer gets an error if retention deleted records that it had not read.
+//!
+//! Guarantees, costs, failures, and when to use Kafka instead: `docs/clients/recipes.md`.
 
 mod consumer;
 mod extent;
@@ -43,17 +44,17 @@ use crate::{
 
 const RECIPE: &str = "topic";
 
-/// It stands in the store, and is read when the topic is opened. Limits are those of each partition; the oldest records go, about a
-/// sixteenth of the limit at a time.
+/// Settings stored with a topic and read on open. Limits are per partition; the oldest records are dropped in steps of
+/// about 1/16 of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicOptions {
-    /// 16 by default. It cannot be changed.
+    /// Number of partitions, which cannot change. Defaults to 16.
     pub partitions: u32,
-    /// 100,000.
+    /// Records to retain. Defaults to 100,000.
     pub keep_records: u64,
-    /// Of keys and values; 64 MiB.
+    /// Bytes of keys and values to retain. Defaults to 64 MiB.
     pub keep_bytes: u64,
-    /// A week.
+    /// Retention time. Defaults to one week.
     pub keep_ms: u64,
 }
 
@@ -63,7 +64,7 @@ impl Default for TopicOptions {
     }
 }
 
-/// What is appended, and read.
+/// A record in a topic.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Record {
     #[prost(bytes = "bytes", tag = "1")]
@@ -78,7 +79,7 @@ impl Record {
     }
 }
 
-/// See [the module](self). Each method may also end as any call may.
+/// A topic; see [the module](self). Every method can also return a request error.
 #[derive(Clone)]
 pub struct Topic {
     home: Home,
@@ -86,10 +87,10 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// Makes the topic, or gives it these limits. All keys below `name/` are its own.
+    /// Creates the topic or updates its limits. It owns all keys under `name/`.
     ///
     /// # Errors
-    /// [`Error::BadArgument`], also if it has another number of partitions; [`Error::Foreign`].
+    /// [`Error::BadArgument`], also if it exists with a different partition count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TopicOptions) -> Result<Self, Error> {
         check_slots("partitions", options.partitions)?;
         require(options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0, "nothing would be kept")?;
@@ -98,30 +99,32 @@ impl Topic {
         Ok(Self { home, options })
     }
 
+    /// Opens an existing topic.
+    ///
     /// # Errors
-    /// [`Error::NoSuch`]; [`Error::Foreign`].
+    /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let home = Home::new(store, name);
         let options: TopicOptions = home.settings(RECIPE).await?;
         check_slots("partitions", options.partitions).map(|()| Self { home, options })
     }
 
-    /// Where records of this key go, so that they keep their order.
+    /// Returns the partition for `key`. Use it to keep a key's records in order.
     #[must_use]
     pub fn partition_of(&self, key: &[u8]) -> u32 {
         slot_of(key, self.options.partitions)
     }
 
-    /// Appends up to [`MAX_BATCH`](crate::store::MAX_BATCH) records, all or none; the offset of the first.
+    /// Atomically appends up to [`MAX_BATCH`](crate::store::MAX_BATCH) records and returns the first offset.
     ///
     /// # Errors
-    /// [`Error::TooLarge`], [`Error::NoSuch`], [`Error::Contended`]: nothing was appended.
+    /// [`Error::TooLarge`], [`Error::NoSuch`] or [`Error::Contended`]; nothing was appended.
     pub async fn append(&self, partition: u32, records: &[Record]) -> Result<u64, Error> {
         txn::check_batch(records.len())?;
         self.change(partition, records).await
     }
 
-    /// Drops what is too old. Each append does so for its partition; this is for a topic to which nobody appends.
+    /// Drops expired records. Needed only for idle topics, because each append trims its partition.
     ///
     /// # Errors
     /// [`Error::Contended`].
@@ -159,10 +162,10 @@ impl Topic {
         }
     }
 
-    /// Up to `most` records from an offset on, outside of any group; none at the end.
+    /// Reads up to `most` records from `offset`, without a group. Returns none at the end.
     ///
     /// # Errors
-    /// [`Error::Trimmed`]; [`Error::NoSuch`].
+    /// [`Error::Trimmed`] or [`Error::NoSuch`].
     pub async fn read(&self, partition: u32, offset: u64, most: usize) -> Result<Vec<Record>, Error> {
         txn::check_batch(most)?;
         let wanted = [

@@ -8,7 +8,7 @@ fn breaker(window: u32, failures: u32, trials: u32) -> CircuitBreaker {
     CircuitBreaker::new(BreakerSettings { window, failures, open_for: 5 * SECOND, trials }).expect("settings in range")
 }
 
-/// Calls that end at once; false is a failure.
+/// Records calls that complete immediately; false is a failure.
 fn calls(breaker: &mut CircuitBreaker, now: Instant, outcomes: &[bool]) {
     for success in outcomes {
         let permit = breaker.admit(now).expect("the circuit lets calls through");

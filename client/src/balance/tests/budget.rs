@@ -33,7 +33,7 @@ fn what_is_saved_is_lost_with_its_window() {
     assert_eq!(withdrawn(&mut budget, now + 1_000_000 * SECOND), 0);
 }
 
-/// Whatever comes when: in no window are there more retries than the ratio of its calls and the minimum allow.
+/// Under random traffic, no window has more retries than the ratio and minimum allow.
 #[test]
 fn no_window_has_too_many_retries() {
     for seed in 0..20 {
@@ -48,7 +48,7 @@ fn no_window_has_too_many_retries() {
                 calls.push(now);
             } else if budget.withdraw(now) {
                 retries.push(now);
-                // The slot that is being filled is part of the window: nine tenths of it are certain.
+                // The window includes the current slot, so only nine tenths of it are guaranteed.
                 let within = |times: &[Instant], window: Duration| {
                     times.iter().rev().take_while(|time| now.duration_since(**time) < window).count() as f64
                 };

@@ -19,7 +19,7 @@ fn chances_are_by_weight_or_equal() {
     }
 }
 
-/// A retry finds the others in the proportion that they have among themselves.
+/// A retry picks among the untried instances in proportion to their weights.
 #[test]
 fn who_was_tried_leaves_its_chance_to_all_others() {
     let set = weighted(&[("a", 5), ("b", 100), ("c", 1), ("d", 10), ("e", 4)]);
@@ -38,7 +38,7 @@ fn who_was_tried_leaves_its_chance_to_all_others() {
     assert!(fits(&counts, &others), "{counts:?}");
 }
 
-/// How many calls the busiest instance has above the mean, when 100 for each of a thousand are in flight.
+/// Returns the busiest instance's load above the mean, with 100,000 calls in flight on 1,000 instances.
 fn excess(method: Method, seed: u64) -> usize {
     let mut balancer = balancer(method, seed, alike(1_000));
     let calls = (0..100_000).map(|_| balancer.pick(None).expect("somebody is there")).collect::<Vec<_>>();
@@ -47,8 +47,8 @@ fn excess(method: Method, seed: u64) -> usize {
     loads.values().max().expect("there are calls") - 100
 }
 
-/// By theory log log n / log 2 + O(1), which is about 3, against √(2 · 100 · ln n), which is 37, however many calls there
-/// are.
+/// Theory predicts log log n / log 2 + O(1), about 3, for any number of calls, versus √(2 · 100 · ln n), or 37, for one
+/// choice.
 #[test]
 fn two_choices_keep_the_busiest_near_the_mean() {
     for seed in 0..3 {

@@ -34,8 +34,8 @@ fn logarithms_are_right_and_finite() {
     }
 }
 
-/// Who has the first forty keys. Computed by a program of its own, in another language, from what the docs say. If this
-/// fails, clients of different versions disagree: mend the code, never the letters.
+/// Checks the owners of 40 keys against an independent implementation of the documented algorithm. A failure means that
+/// client versions disagree: fix the code, never the expected values.
 #[test]
 fn golden_places() {
     let mut set = weighted(&[("a", 1), ("b", 1), ("c", 2), ("d", 3), ("e", 5)]);
@@ -59,8 +59,8 @@ fn owners(balancer: &mut Balancer) -> Vec<String> {
     (0..KEYS).map(|key| owner(balancer, key)).collect()
 }
 
-/// How many times the ideal number of keys moved when each of twenty instances joined ten others, and left them again: the
-/// mean and the most.
+/// Returns the mean and maximum ratio of moved keys to the ideal, as each of 20 instances joins and leaves a set of
+/// ten.
 fn movement(method: Method) -> (f64, f64) {
     let mut balancer = balancer(method, 0, alike(10));
     let before = owners(&mut balancer);
@@ -89,7 +89,7 @@ fn only_keys_of_who_joins_or_leaves_move() {
     }
 }
 
-/// An instance that is out for a while loses its keys to others, and gets the same ones back.
+/// Keys map as if an unhealthy instance were absent.
 #[test]
 fn unhealthy_is_as_gone() {
     for method in [Method::Ring, Method::Rendezvous] {
@@ -120,7 +120,7 @@ fn shares_of_keys_are_by_weight() {
     }
 }
 
-/// Half of all calls are for one key, and calls end in another order than they began.
+/// Half of all calls use one key, and calls complete out of order.
 #[test]
 fn bounded_load_is_never_passed() {
     let set = weighted(&[("a", 1), ("b", 1), ("c", 2), ("d", 3), ("e", 5), ("f", 1)]);

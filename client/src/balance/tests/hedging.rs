@@ -16,7 +16,7 @@ fn follows_the_quantile_of_the_latest_calls() {
         let mut delay = HedgeDelay::new(quantile, range).expect("settings in range");
         let mut latencies = Vec::new();
         for n in 0..5_000 {
-            // From a microsecond to a minute, and slower by and by.
+            // From a microsecond to a minute, gradually slower.
             let latency = Duration::from_micros((1 << rng.random_range(0..25)) * (1 + n / 1_000));
             let latency = latency.mul_f64(rng.random_range(1.0..2.0));
             delay.record(latency);

@@ -16,7 +16,7 @@ fn weighted(weights: &[(&str, u32)]) -> Vec<Instance> {
     weights.iter().map(|(id, weight)| Instance { weight: *weight, ..Instance::new(*id) }).collect()
 }
 
-/// Instances of weight 1, named so that the order of ids is that of numbers.
+/// Returns instances of weight 1 whose IDs sort numerically.
 fn alike(count: usize) -> Vec<Instance> {
     (0..count).map(|n| Instance::new(format!("{n:05}"))).collect()
 }
@@ -27,7 +27,7 @@ fn balancer(method: Method, seed: u64, instances: Vec<Instance>) -> Balancer {
     balancer
 }
 
-/// Who takes a call that ends at once.
+/// Picks an instance for a call that completes immediately.
 fn next(balancer: &mut Balancer) -> String {
     balancer.pick(None).expect("somebody is there").id().to_owned()
 }
@@ -47,8 +47,7 @@ fn owner(balancer: &mut Balancer, key: usize) -> String {
     balancer.pick(Some(format!("key-{key}").as_bytes())).expect("somebody is there").id().to_owned()
 }
 
-/// Whether counts may come from these weights: Pearson's chi-square below what chance passes once in a thousand times
-/// (by the approximation of Wilson and Hilferty).
+/// Tests whether `counts` match the weights, using Pearson's chi-square at p = 0.001 (Wilson-Hilferty approximation).
 fn fits(counts: &BTreeMap<String, usize>, instances: &[Instance]) -> bool {
     let calls = counts.values().sum::<usize>() as f64;
     let weight = instances.iter().map(|instance| f64::from(instance.weight)).sum::<f64>();

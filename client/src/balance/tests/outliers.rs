@@ -5,7 +5,7 @@ use crate::balance::{Instance, OutlierSettings, Outliers};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Outliers that know the set, and the time at which they began.
+/// Returns a detector for `set`, and its start time.
 fn outliers(settings: OutlierSettings, set: &[Instance]) -> (Outliers, Instant) {
     let now = Instant::now();
     let mut outliers = Outliers::new(settings, now).expect("settings in range");
@@ -13,13 +13,13 @@ fn outliers(settings: OutlierSettings, set: &[Instance]) -> (Outliers, Instant) 
     (outliers, now)
 }
 
-/// Who is out, by its number.
+/// Returns the indices of ejected instances.
 fn ejected(outliers: &mut Outliers, set: &[Instance], now: Instant) -> Vec<usize> {
     let marked = outliers.update(set, now);
     (0..set.len()).filter(|n| set[*n].healthy && !marked[*n].healthy).collect()
 }
 
-/// Fails until it is ejected, and says how many calls that took; 0 if it never is.
+/// Returns how many failures it takes to eject `id`, or 0 if it is never ejected.
 fn fail(outliers: &mut Outliers, id: &str, now: Instant) -> usize {
     (1..100).find(|_| outliers.record(id, false, now)).unwrap_or(0)
 }
@@ -73,7 +73,7 @@ fn never_more_than_their_share_are_out() {
         }
         let later = now + SECOND;
         assert_eq!(ejected(&mut outliers, &set, later), (0..most).collect::<Vec<_>>());
-        // Of the others four leave, in one way or another: the share is one of those that are left.
+        // Remove four instances in different ways. The share applies to the remainder.
         set[9].healthy = false;
         set[8].weight = 0;
         set.drain(6..8);
@@ -85,7 +85,7 @@ fn never_more_than_their_share_are_out() {
     }
 }
 
-/// One interval of a hundred calls each, of which so many fail.
+/// Runs one interval of 100 calls per instance, with the given failure counts.
 fn interval(failures: &[usize]) -> Vec<usize> {
     let set = alike(failures.len());
     let (mut outliers, now) = outliers(OutlierSettings::default(), &set);

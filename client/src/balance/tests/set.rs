@@ -112,7 +112,7 @@ fn bad_input_is_refused() {
     refused(error, "shortest delay in seconds is 2, and must be from 0 to 1");
 }
 
-/// The largest set of the heaviest weights: sums stay in their types, and no method takes long.
+/// With the maximum instances and weights, no sum overflows and no method is slow.
 #[test]
 fn the_largest_set_is_held() {
     let set = alike(MAX_INSTANCES).into_iter().map(|one| Instance { weight: u32::MAX, ..one }).collect::<Vec<_>>();
@@ -125,7 +125,7 @@ fn the_largest_set_is_held() {
     }
 }
 
-/// Tasks on many threads share one in a mutex.
+/// A balancer can be shared between threads in a mutex.
 #[test]
 fn a_balancer_may_go_to_another_thread() {
     fn is_send<T: Send>(_: T) {}

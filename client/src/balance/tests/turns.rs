@@ -27,7 +27,7 @@ fn round_robin_goes_on_where_it_was() {
     assert_eq!(sequence(&mut balancer, 6), "adfadf");
 }
 
-/// The example of nginx's commit that brought the method, from wherever a client begins.
+/// Matches the example in the nginx commit that introduced the method, from any starting point.
 #[test]
 fn smooth_weighted_is_nginx_s() {
     let starts = (0..20).map(|seed| {
@@ -73,7 +73,7 @@ fn smooth_weighted_goes_on_where_it_was() {
     }
 }
 
-/// The others had to wait a long time for a turn; that is not held against them when the heavy one is gone.
+/// Credit built up next to a heavy instance does not skew the rotation after it leaves.
 #[test]
 fn a_heavy_instance_that_leaves_silences_nobody() {
     for calls in (1..2_000).step_by(97) {

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::counts;
 use crate::balance::{Balancer, Instance, Method};
 
-/// Ten in the own zone, ten elsewhere, and so many of each are healthy.
+/// Returns ten local and ten remote instances, of which `near` and `far` are healthy.
 fn set(near: usize, far: usize) -> Vec<Instance> {
     let zone = |zone: &'static str, healthy: usize| {
         let one = move |n| Instance { zone: zone.into(), healthy: n < healthy, ..Instance::new(format!("{zone}-{n}")) };
@@ -40,7 +40,7 @@ fn a_zone_keeps_what_it_can_take() {
     }
 }
 
-/// Only the share that has to go elsewhere does, and always the same keys.
+/// Only the overflow leaves the zone, and it always consists of the same keys.
 #[test]
 fn keys_stay_in_their_zone() {
     let mut balancer = Balancer::nearest_zone("near", Method::Rendezvous, 3).expect("settings in range");
