@@ -1,10 +1,11 @@
-//! Contexts: how to reach a cluster, and as whom, under a name in a file of whoever asks.
+//! Contexts: named endpoints and credentials in the user's configuration file.
 //!
 //! *Invariants*
-//! - A flag counts more than the environment, which counts more than the context ([`File::fill`]; `tests::flags_win`).
+//!
+//! - Flags override the environment, which overrides the context ([`File::fill`]; `tests::flags_win`).
 //! - Credentials go only to the endpoints that they were saved for (`tests::credentials_stay_with_their_endpoints`).
-//! - No password stands in the file, only where one is to be had.
-//! - What cannot be read again is not written ([`write`]).
+//! - The file stores a password's source, never the password.
+//! - An invalid file is never written ([`write`]).
 
 use std::{
     collections::BTreeMap,
@@ -24,18 +25,18 @@ use crate::{
     print::warn,
 };
 
-/// All that the file holds.
+/// The configuration file.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct File {
-    /// The one that counts if no flag names another.
+    /// The context used unless a flag selects another.
     #[serde(default)]
     pub(crate) current: Option<String>,
     #[serde(default)]
     pub(crate) contexts: BTreeMap<String, Context>,
 }
 
-/// What the flags of the same names say.
+/// Values for the global flags of the same names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case", try_from = "Stated")]
 pub(crate) struct Context {
@@ -53,17 +54,17 @@ pub(crate) struct Context {
     pub(crate) password: Option<Secret>,
 }
 
-/// Where a password is to be had.
+/// The source of a password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Secret {
     /// The first line of a file.
     PasswordFile(PathBuf),
-    /// The first line that a command of the shell prints.
+    /// The first line of a shell command's output.
     PasswordCommand(String),
 }
 
-/// A context as it stands in the file, before it is known to make sense.
+/// A context before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct Stated {
@@ -107,7 +108,7 @@ impl TryFrom<Stated> for Context {
 
 impl Secret {
     /// # Errors
-    /// If the file or the command does not give one.
+    /// Fails if the file or command yields no password.
     pub(crate) fn read(&self) -> Result<String, Failure> {
         let (text, from) = match self {
             Self::PasswordFile(path) => (fs::read(path), path.display().to_string()),
@@ -129,7 +130,7 @@ impl Secret {
     }
 }
 
-/// Where the file is: `$CONCLAVECTL_CONFIG`, or in the folder of this user's settings. None: there is no such folder.
+/// Returns `$CONCLAVECTL_CONFIG`, or a path in the user's configuration directory if there is one.
 pub(crate) fn path() -> Option<PathBuf> {
     let said = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let folder = || said("XDG_CONFIG_HOME").or_else(|| Some(said("HOME")?.join(".config")));
@@ -146,7 +147,7 @@ pub(crate) fn text(path: &Path) -> Result<String, Failure> {
 
 impl File {
     /// # Errors
-    /// If it makes no sense, with the line.
+    /// Fails with a line number if the file is invalid.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, Failure> {
         let wrong = |at: Option<usize>, why: &str| {
             let line = at.map_or(1, |at| 1 + text[..at.min(text.len())].matches('\n').count());
@@ -173,7 +174,7 @@ impl File {
         })
     }
 
-    /// Puts what the context says where neither a flag nor the environment says anything.
+    /// Applies the context to settings that neither flags nor the environment set.
     fn fill(&self, globals: &mut Globals) -> Result<(), Failure> {
         let name = if globals.said.contains_key("context") { Some(&globals.context) } else { self.current.as_ref() };
         let Some(name) = name.filter(|name| !name.is_empty()).cloned() else { return Ok(()) };
@@ -239,13 +240,13 @@ fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
     }
 }
 
-/// The flags with what the context adds to them.
+/// Returns the flags with the context applied.
 ///
 /// # Errors
-/// If the file makes no sense, or has no context of the name that is asked for.
+/// Fails if the file is invalid or lacks the requested context.
 pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
     let mut globals = globals.clone();
-    // `--context=` asks for none, whatever the file says.
+    // `--context=` disables contexts.
     let is_none_wanted = globals.said.contains_key("context") && globals.context.is_empty();
     if let Some(path) = path().filter(|_| !is_none_wanted) {
         File::parse(&path, &text(&path)?)?.fill(&mut globals)?;
@@ -253,11 +254,11 @@ pub(crate) fn applied(globals: &Globals) -> Result<Globals, Failure> {
     Ok(globals)
 }
 
-/// Replaces the file, unless the new text makes no sense. Nobody else may read it.
+/// Validates `text` and atomically replaces the file, readable only by its owner.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     File::parse(path, text)?;
     let replaced = || {
-        // Where it is a link, what it leads to is replaced.
+        // Replace a symlink's target, not the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
@@ -313,7 +314,7 @@ endpoints = ["https://m1:2379"]
         assert_eq!(filled("", &[("ETCDCTL_ENDPOINTS", "d:4")]).unwrap().endpoints, ["d:4"]);
         assert_eq!(filled("--context=prod", &[]).unwrap().endpoints, ["https://m1:2379"]);
         assert_eq!(filled("", &[("CONCLAVECTL_CONTEXT", "prod")]).unwrap().endpoints, ["https://m1:2379"]);
-        // Parts of a pair do not fit those of another one.
+        // Never mix half of a credential pair from a flag with half from the context.
         let globals = filled("--cert=/mine --user=bob", &[]).unwrap();
         assert_eq!((globals.cert.as_str(), globals.key.as_str(), globals.user.as_str()), ("/mine", "", "bob"));
         assert_eq!((globals.secret, filled("--password=x", &[]).unwrap().secret), (None, None));

@@ -1,4 +1,4 @@
-//! How a run ends that did not go well: etcdctl's text and exit code first, then what to do about it.
+//! Command failures: etcdctl's message and exit code, followed by hints.
 
 use std::{fmt, io};
 
@@ -8,15 +8,15 @@ use crate::print::escaped;
 pub(crate) mod code {
     pub(crate) const ERROR: i32 = 1;
     pub(crate) const BAD_CONNECTION: i32 = 2;
-    /// What was read from the standard input makes no sense.
+    /// Standard input is invalid.
     pub(crate) const INVALID_INPUT: i32 = 3;
-    /// A flag that exists has a value that does not.
+    /// A flag has an unsupported value.
     pub(crate) const BAD_FEATURE: i32 = 4;
     pub(crate) const INTERRUPTED: i32 = 5;
-    /// What ran under a lock was stopped, because the lock could not be kept; it may be tried again.
+    /// The program was stopped because its lock was lost. It can be retried.
     pub(crate) const UNPROTECTED: i32 = 75;
     pub(crate) const BAD_ARGS: i32 = 128;
-    /// Nobody reads the output any more: what a shell reports of a program that SIGPIPE ended.
+    /// The output was closed. Matches a shell's code for SIGPIPE.
     pub(crate) const BROKEN_PIPE: i32 = 141;
 }
 
@@ -24,7 +24,7 @@ pub(crate) mod code {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: i32,
-    /// Nothing: all was said before.
+    /// `None` if the error was already printed.
     text: Option<String>,
     hints: Vec<String>,
     /// A long-running command can continue with a new session.
@@ -42,7 +42,7 @@ impl Failure {
         Self::new(code::BAD_ARGS, text)
     }
 
-    /// Everything worth saying was printed already.
+    /// Creates a failure that prints nothing.
     pub(crate) fn silent(code: i32) -> Self {
         Self { code, text: None, hints: Vec::new(), is_retryable: false }
     }
@@ -56,7 +56,7 @@ impl Failure {
         self
     }
 
-    /// The same, found while doing something that etcdctl names in front.
+    /// Wraps the message in context and replaces the exit code.
     pub(crate) fn within(self, code: i32, wrap: impl FnOnce(String) -> String) -> Self {
         Self { code, text: self.text.map(wrap), ..self }
     }
@@ -67,7 +67,7 @@ impl Failure {
 }
 
 impl From<io::Error> for Failure {
-    /// Only the output fails like this: what else can fail names itself.
+    /// Only for output errors. Other I/O errors need their own context.
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::silent(code::BROKEN_PIPE);
@@ -84,7 +84,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// (part of the server's text, what to do). The first that fits counts.
+/// (error substring, hint) pairs. The first match wins.
 const HINTS: &[(&str, &str)] = &[
     (
         "mvcc: database space exceeded",

@@ -1,11 +1,12 @@
-//! `conclavectl`: the command line of Conclave, for hands that know etcdctl.
+//! `conclavectl`: Conclave's etcdctl-compatible command line.
 //!
 //! ```text
 //! cli → what a line asks for      client → the way to the cluster      print → answers in five forms
 //! backup → how whole states are kept in folders and clouds      contexts → clusters by name, from a file
 //! commands → one file for each thing that can be asked for; names the others
 //! ```
-//! The doors (`mod.rs`) say more; `docs/conclavectl.md` compares with etcdctl, case by case.
+//!
+//! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 
 mod backup;
 mod cli;

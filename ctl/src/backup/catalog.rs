@@ -1,4 +1,4 @@
-//! What is in a place: backups, what is wrong with some, and what uploads left.
+//! Lists a location's valid backups, damaged backups and unfinished uploads.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,28 @@ use super::{
 };
 use crate::failure::{Failure, code};
 
-/// Manifests that are read at the same time.
+/// Maximum concurrent manifest reads.
 const AT_ONCE: usize = 16;
-/// Ten years of hourly backups; a place with more of them has no retention.
+/// Ten years of hourly backups. More suggests that the location is never pruned.
 const MOST: usize = 100_000;
 
-/// A backup: its manifest is there.
+/// A backup, identified by its manifest.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) name: Name,
-    /// Or why it cannot be used, as far as a look shows.
+    /// The manifest, or a defect found without reading the snapshot.
     pub(crate) state: Result<Manifest, String>,
 }
 
-/// All that is there of ours, by name, oldest first.
+/// The backups in a location, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalog {
     pub(crate) backups: Vec<Entry>,
-    /// Archives without a manifest: uploads that are under way, or ended too early. With the time of their last change.
+    /// Snapshots without a manifest (running or interrupted uploads), with their modification times.
     pub(crate) unfinished: Vec<(Name, DateTime<Utc>)>,
 }
 
-/// What was listed of one name.
+/// The listed objects of one backup.
 #[derive(Debug, Default)]
 struct Parts {
     archive: Option<Listed>,
@@ -56,7 +56,7 @@ async fn parts(place: &Place) -> Result<BTreeMap<Name, Parts>, Failure> {
     Ok(found)
 }
 
-/// Reads all manifests that are there.
+/// Reads all manifests in the location.
 pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
     let mut catalog = Catalog::default();
     let mut tasks = JoinSet::new();
@@ -89,13 +89,13 @@ pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
     Ok(catalog)
 }
 
-/// The manifest of a backup of this name, or what is wrong with it. Nothing: there is no such backup.
+/// Returns the named backup's manifest or defect, or `None` if it does not exist.
 pub(crate) async fn named(place: &Place, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
     let archive = place.look(&name.object(Part::Archive)).await?.map(|object| object.bytes);
     manifest(place, name, archive).await
 }
 
-/// `archive`: how long the archive is that was seen.
+/// Reads a manifest and checks it against `archive`, the snapshot's size.
 async fn manifest(
     place: &Place,
     name: &Name,
@@ -126,7 +126,7 @@ async fn manifest(
 }
 
 impl Catalog {
-    /// Those that can be used as far as a look shows, oldest first.
+    /// Returns the backups with no known defect, oldest first.
     pub(crate) fn good(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
         self.backups.iter().filter_map(|entry| entry.state.as_ref().ok())
     }

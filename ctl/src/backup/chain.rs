@@ -1,8 +1,8 @@
-//! What happened between backups: chains of increments, in the folder `increments` of a place.
+//! Chains of incremental backups, stored under `increments` in a backup location.
 //!
-//! Each increment begins with the entry that the one before ends with. So a chain is of one history, even if a cluster was founded
-//! again under the same id; and a backup names the chain that was being written when it was begun. Names say all that is needed
-//! to choose among increments:
+//! Each increment starts with the previous one's last entry, so a chain has a single history even if a cluster is
+//! bootstrapped again with the same ID. A backup names the chain that was active when it started. Increments are
+//! selected by name alone:
 //!
 //! ```text
 //! CHAIN-LAST-TIME-REVISION-MARK.increment
@@ -20,19 +20,19 @@ use super::{Manifest, Place, trouble::Doing};
 use crate::failure::{Failure, code};
 
 const FOLDER: &str = "increments";
-/// Requests at a time: there are many increments, and each is small.
+/// Maximum concurrent requests. Increments are small and numerous.
 const AT_ONCE: usize = 8;
 
-/// The name of one; they sort by chain, and then as they follow each other.
+/// An increment's parsed name. Sorts by chain, then by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Increment {
     chain: u64,
     /// Index of its last entry.
     pub(crate) last: u64,
-    /// With it the chain has all that was acknowledged up to this time, and up to this revision.
+    /// With this increment, the chain has all writes acknowledged up to `time` and `revision`.
     pub(crate) time: DateTime<Utc>,
     pub(crate) revision: i64,
-    /// Of its last entry.
+    /// Hash of the last entry.
     mark: u64,
 }
 
@@ -60,12 +60,13 @@ impl Increment {
         (parsed.to_string() == name).then_some(parsed)
     }
 
-    /// As manifests name it.
+    /// Returns the chain ID in manifest format.
     pub(crate) fn chain(&self) -> String {
         format!("{:016x}", self.chain)
     }
 
-    /// What follows `before`, or begins a chain, if a member that was `asked` then answered so. None: it does not follow.
+    /// Names the increment for a response requested at `asked`, starting a chain if `before` is `None`. Returns `None`
+    /// if it does not continue `before`.
     pub(crate) fn behind(before: Option<Self>, asked: DateTime<Utc>, answer: &LogResponse) -> Option<Self> {
         let (first, last) = answer.entries.first().zip(answer.entries.last())?;
         let (time, revision) = match before {
@@ -80,7 +81,8 @@ impl Increment {
     pub(crate) async fn store(&self, place: &Place, answer: &LogResponse) -> Result<(), Failure> {
         let (place, name) = (place.below(FOLDER), self.to_string());
         let stored = place.create(&name, place.keys.sealer().pass(encode_increment(answer).into(), true).into()).await;
-        // By an attempt whose answer was lost: the same name is the same entries, however they were encrypted.
+        // An attempt with a lost response may have stored it. Equal names imply equal entries, even if the ciphertext
+        // differs.
         if stored.is_err() && place.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
     }
 
@@ -89,7 +91,7 @@ impl Increment {
         place.below(FOLDER).delete(&self.to_string()).await
     }
 
-    /// With the index of its first entry.
+    /// Returns the index of the first entry, and the decrypted contents.
     async fn read(self, place: Place) -> Result<(u64, bytes::Bytes), Failure> {
         let bad = |why: &dyn fmt::Display| self.bad(&place, why);
         let object =
@@ -110,7 +112,7 @@ impl Increment {
     }
 }
 
-/// All increments of a place, in order.
+/// All increments in a location, sorted.
 pub(crate) struct Chains(Vec<Increment>);
 
 impl Chains {
@@ -141,10 +143,10 @@ impl Chains {
         &from[..from.partition_point(|one| Some(one.chain) == chain)]
     }
 
-    /// Those that lead from a backup to a point which is not before it.
+    /// Returns the increments from `backup` to `until`, which must not precede it.
     ///
     /// # Errors
-    /// If they end earlier.
+    /// Fails if the chain ends earlier.
     pub(crate) fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], Failure> {
         let chain = self.of(backup);
         let behind = &chain[chain.partition_point(|one| one.last <= backup.index)..];
@@ -170,18 +172,18 @@ impl Chains {
 }
 
 impl Manifest {
-    /// Whether nothing is in it that happened behind the point.
+    /// Returns whether the backup contains nothing after `until`.
     pub(crate) fn is_before(&self, until: Until) -> bool {
         match until {
             Until::End => true,
             Until::Revision(revision) => self.revision <= revision.0,
-            // Its time is cut to seconds.
+            // `created` is truncated to seconds.
             Until::Time(ms) => (self.created + TimeDelta::seconds(1)).timestamp_millis() <= ms,
         }
     }
 }
 
-/// Reads and judges increments that follow a backup, and hands them out in order, decrypted.
+/// Reads, decrypts and verifies the increments after a backup, and passes them to `each` in order.
 pub(crate) async fn read_increments(
     place: &Place,
     backup: &Manifest,

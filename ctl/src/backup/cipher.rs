@@ -1,11 +1,12 @@
-//! Objects that only who has the key can read or alter: AES-256-GCM over segments, by the construction STREAM (Hoang,
+//! Authenticated encryption of backup objects: AES-256-GCM over segments, using the STREAM construction (Hoang,
 //! Reyhanitabar, Rogaway and Vizár, CRYPTO 2015, section 7).
 //!
 //! ```text
 //! head      `CNCLVENC`, u32 version, 8 that name the key, 32 random
 //! segment   64 KiB, the last one at most so much; 16 of tag. Nonce: 3 zeros, u64 number (big-endian), 1 for the last and else 0
 //! ```
-//! Each object has a key of its own, by HKDF-SHA256 with its head for salt, so no nonce is used twice.
+//!
+//! Each object's key is derived with HKDF-SHA256, salted with its header, so nonces are never reused.
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -25,7 +26,7 @@ const SEGMENT: usize = 64 << 10;
 
 type Key = [u8; 32];
 
-/// The first one encrypts, and all decrypt. Without any, objects pass as they are.
+/// The first key encrypts, and any key decrypts. With no keys, data is unchanged.
 #[derive(Clone, Default)]
 pub(crate) struct Keys(Arc<[Key]>);
 
@@ -35,7 +36,7 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// Why an object is not read.
+/// A decryption error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Locked {
     #[error("this version does not support its encryption format")]
@@ -47,7 +48,7 @@ pub(super) enum Locked {
 }
 
 impl Keys {
-    /// One on each line, in base64.
+    /// Reads one base64 key per line.
     pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
         let bad = |why: &dyn fmt::Display| {
             Failure::bad_args(format!("--encryption-key-file {}: {why}", file.display()))
@@ -96,7 +97,7 @@ impl Segments {
         Self { key: LessSafeKey::new(own.into()), number: 0 }
     }
 
-    /// Cuts `held` into segments. One is held back until `ends`, for it may be the last.
+    /// Splits `held` into segments. Keeps one back until `ends`, because it may be the last.
     fn cut(&mut self, held: &mut BytesMut, size: usize, ends: bool) -> Vec<(Nonce, BytesMut)> {
         let count = held.len().saturating_sub(1) / size + usize::from(ends);
         let segment = |_| {
@@ -118,7 +119,7 @@ pub(super) struct Sealer {
 }
 
 impl Sealer {
-    /// What is to be stored for the next bytes; `ends`: they are the last.
+    /// Encrypts the next bytes. `ends` marks the last call.
     pub(super) fn pass(&mut self, bytes: Bytes, ends: bool) -> Bytes {
         let Some(segments) = &mut self.segments else { return bytes };
         self.held.extend_from_slice(&bytes);
@@ -132,7 +133,7 @@ impl Sealer {
     }
 }
 
-/// Decrypts one object. That it is whole is known only at its end.
+/// Decrypts one object. Truncation is detected only at the end.
 pub(super) struct Opener {
     keys: Keys,
     segments: Option<Segments>,
@@ -140,7 +141,7 @@ pub(super) struct Opener {
 }
 
 impl Opener {
-    /// The first bytes must hold all of the head.
+    /// Decrypts the next bytes. The first call must include the whole header.
     pub(super) fn pass(&mut self, mut bytes: Bytes, ends: bool) -> Result<Bytes, Locked> {
         let segments = match &mut self.segments {
             Some(segments) => segments,
@@ -175,7 +176,7 @@ mod tests {
         Ok(all)
     }
 
-    /// The golden file was made by another implementation, from the description.
+    /// An independent implementation of the documented format produced the golden file.
     #[test]
     fn the_format_is_the_documented_one() {
         let sealed = Keys([[1; 32]].into()).salted([2; 32]).pass("hello".into(), true);

@@ -1,28 +1,28 @@
-//! The note beside an archive: whose state it is, as of when, how long it is, and what it hashes to. JSON, with a version.
+//! A backup's manifest: versioned JSON with the snapshot's origin, time, size and hash.
 
 use chrono::{DateTime, SubsecRound, Utc};
 use serde::{Deserialize, Serialize};
 
 use super::name::{Name, Part};
 
-/// What is written. A reader takes any version up to its own, and skips fields that it does not know.
+/// The current version. Readers accept older versions and ignore unknown fields.
 const VERSION: u32 = 2;
-/// Of backups that are not encrypted, which earlier readers can use.
+/// The version of unencrypted backups, which older readers support.
 const PLAIN: u32 = 1;
 const FORMAT: &str = "conclave-backup";
-/// A manifest has some hundred bytes; what is longer is none.
+/// Size limit. A real manifest has a few hundred bytes.
 pub(super) const MAX_BYTES: u64 = 64 << 10;
 
-/// The fields in the order in which they are written; `docs/disk-format.md` says what each means.
+/// Fields are in serialization order, and described in `docs/disk-format.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     format: String,
     version: u32,
     pub(crate) name: String,
-    /// When it was begun.
+    /// Start time of the backup.
     pub(crate) created: DateTime<Utc>,
     pub(crate) created_by: String,
-    /// Ids in hexadecimal: many readers of JSON lose the low bits of a number as long as this.
+    /// IDs are hexadecimal because many JSON parsers round 64-bit numbers.
     pub(crate) cluster: String,
     pub(crate) member: String,
     pub(crate) server_version: String,
@@ -31,7 +31,7 @@ pub(crate) struct Manifest {
     pub(crate) term: u64,
     pub(crate) keys: u64,
     pub(crate) archive: Archive,
-    /// The increments that go on behind it.
+    /// The chain of increments that continues this backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) chain: Option<String>,
     /// Random fingerprints of the cluster's data directories. Backups that share one come from the same bootstrap.
@@ -44,14 +44,14 @@ pub(crate) struct Manifest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Archive {
-    /// Beside the manifest.
+    /// Name of the snapshot object next to the manifest.
     pub(crate) object: String,
     pub(crate) bytes: u64,
-    /// Of all of it, as `sha256sum` prints it.
+    /// Hash of the whole object, as `sha256sum` prints it.
     pub(crate) sha256: String,
 }
 
-/// What [`Manifest::new`] is told.
+/// Inputs to [`Manifest::new`].
 pub(super) struct Facts {
     pub(super) created: DateTime<Utc>,
     pub(super) cluster: u64,
@@ -69,7 +69,7 @@ pub(super) struct Facts {
     pub(super) serializable: bool,
 }
 
-/// Why a manifest says nothing.
+/// Why a manifest cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unread {
     #[error("its manifest is not valid")]
@@ -116,12 +116,12 @@ impl Manifest {
         bytes
     }
 
-    /// Reads the manifest of this backup.
+    /// Parses the manifest of backup `name`.
     ///
     /// # Errors
-    /// If it is none, newer, or of another one.
+    /// Fails if it is invalid, too new or describes another backup.
     pub(super) fn decode(name: &Name, bytes: &[u8]) -> Result<Self, Unread> {
-        /// What all versions have.
+        /// Fields common to all versions.
         #[derive(Deserialize)]
         struct Head {
             format: String,
@@ -136,13 +136,13 @@ impl Manifest {
             return Err(Unread::Version(head.version));
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(|_| Unread::NotOne)?;
-        // An archive that is somewhere else could be anybody's.
+        // Reject references to other objects, which could hold unrelated data.
         let own = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Archive);
         if own { Ok(manifest) } else { Err(Unread::Another) }
     }
 }
 
-/// What the golden file holds.
+/// Returns the manifest in the golden file.
 #[cfg(test)]
 pub(super) fn sample() -> (Name, Manifest) {
     let created = DateTime::from_timestamp(1_795_304_760, 999).expect("a time");

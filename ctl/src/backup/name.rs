@@ -1,4 +1,4 @@
-//! What a backup is called: sorted by name is sorted by time, and then by revision.
+//! Backup names, which sort by time and then by revision.
 //!
 //! ```text
 //! conclave-20261121T234600Z-0000000000000012345-9f3c61d2a04b77e5     and .archive, .json behind it
@@ -12,7 +12,7 @@ use chrono::{DateTime, NaiveDateTime, Utc};
 const PREFIX: &str = "conclave-";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 const TIME_LENGTH: usize = 16;
-/// As many as the largest revision has.
+/// Digits in the largest revision.
 const REVISION_LENGTH: usize = 19;
 const RANDOM_LENGTH: usize = 16;
 const LENGTH: usize = PREFIX.len() + TIME_LENGTH + 1 + REVISION_LENGTH + 1 + RANDOM_LENGTH;
@@ -20,7 +20,7 @@ const LENGTH: usize = PREFIX.len() + TIME_LENGTH + 1 + REVISION_LENGTH + 1 + RAN
 const ARCHIVE: &str = ".archive";
 const MANIFEST: &str = ".json";
 
-/// A backup's name; nothing else has this form by chance.
+/// A backup's name, in a format that unrelated objects will not match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Name(String);
 
@@ -36,7 +36,7 @@ impl Name {
         Self(format!("{PREFIX}{}-{:019}-{random:016x}", time.format(TIME), revision.max(0)))
     }
 
-    /// Nothing: it is none of ours.
+    /// Returns `None` if `text` is not a backup name.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         if text.len() != LENGTH || !text.is_ascii() {
             return None;
@@ -51,7 +51,7 @@ impl Name {
         (digits && hex).then(|| Self(text.to_owned()))
     }
 
-    /// Which backup an object belongs to, and as what.
+    /// Splits an object name into its backup and part.
     pub(super) fn of_object(object: &str) -> Option<(Self, Part)> {
         let (name, part) = match object.strip_suffix(ARCHIVE) {
             Some(name) => (name, Part::Archive),

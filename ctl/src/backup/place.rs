@@ -35,19 +35,19 @@ pub(super) enum Kind {
     Azure,
 }
 
-/// One prefix of one store.
+/// A backup location: a prefix in an object store.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(super) store: Arc<dyn ObjectStore>,
     prefix: Path,
     pub(super) kind: Kind,
     shown: String,
-    /// On this machine.
+    /// The directory, if the location is local.
     pub(super) folder: Option<PathBuf>,
     pub(crate) keys: Keys,
 }
 
-/// An object as it is now.
+/// Metadata of one version of an object.
 #[derive(Clone, Debug)]
 pub(super) struct Object {
     pub(super) path: Path,
@@ -56,11 +56,11 @@ pub(super) struct Object {
 }
 
 impl Place {
-    /// Opens what a URL names: `file:///folder` or a folder's path, `s3://bucket/prefix`, `gs://bucket/prefix`,
-    /// `az://container/prefix`. Nothing is sent yet.
+    /// Opens a directory path, `file:///dir`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    /// Sends no request.
     ///
     /// # Errors
-    /// If there is no such kind of place, or what the environment says of it makes no sense.
+    /// Fails if the URL is unsupported or its environment settings are invalid.
     pub(crate) fn open(url: &str, access: &Access) -> Result<Self, Failure> {
         let Some((scheme, rest)) = url.split_once("://") else { return Self::folder(url, PathBuf::from(url)) };
         if scheme == "file" {
@@ -68,7 +68,7 @@ impl Place {
             let path = path.ok_or_else(|| no_place(url).hint("Use an absolute path, as in file:///var/backups."))?;
             return Self::folder(url, path);
         }
-        // Two libraries look for the one that is used when several are built in; here it is always this one.
+        // Two dependencies need a default crypto provider when several are compiled in.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::from_url_path(prefix).map_err(|error| no_place(url).hint(error.to_string()))?;
@@ -120,7 +120,7 @@ impl Place {
         Self { store, prefix, kind: Kind::S3, shown, folder: None, keys: Keys::default() }
     }
 
-    /// As it was named, without a slash at its end.
+    /// Returns the location for display, without a trailing slash.
     pub(crate) fn shown(&self) -> &str {
         &self.shown
     }
@@ -129,13 +129,14 @@ impl Place {
         self.kind == Kind::Folder
     }
 
-    /// A folder of it.
+    /// Returns a subdirectory.
     pub(super) fn below(&self, folder: &str) -> Self {
         let (prefix, shown) = (self.prefix.clone().join(folder), format!("{}/{folder}", self.shown));
         Self { prefix, shown, folder: self.folder.as_ref().map(|path| path.join(folder)), ..self.clone() }
     }
 
-    /// Who has a key takes nothing that is not encrypted: anybody who may write to the place could have put it there.
+    /// Checks that the backup is encrypted exactly if keys are given. An attacker with write access could plant an
+    /// unencrypted one.
     pub(crate) fn may_read(&self, backup: &Manifest) -> Result<(), Failure> {
         let (is, hint) = match (backup.is_encrypted(), self.keys.are_given()) {
             (true, false) => ("is encrypted", "Pass its key with --encryption-key-file."),
@@ -174,7 +175,7 @@ impl Place {
         tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.look(name)).await.ok()?.ok()?
     }
 
-    /// Nothing: there is none.
+    /// Returns an object's metadata, or `None` if it does not exist.
     pub(super) async fn look(&self, name: &str) -> Result<Option<Object>, Failure> {
         let path = self.path(name);
         match self.store.head(&path).await {
@@ -184,7 +185,7 @@ impl Place {
         }
     }
 
-    /// A piece of an object, which is still the one that was looked at.
+    /// Reads a byte range, failing if the object has changed.
     pub(super) async fn piece(&self, object: &Object, from: u64, to: u64) -> object_store::Result<Bytes> {
         let options =
             GetOptions { range: Some((from..to).into()), if_match: object.tag.clone(), ..GetOptions::default() };
@@ -196,8 +197,8 @@ impl Place {
         Err(object_store::Error::Generic { store: "object", source })
     }
 
-    /// Puts a small object where none is. An answer that was lost on its way is told from a name that was taken before by
-    /// what is there.
+    /// Creates a small object unless it exists. On error, compares contents to distinguish a lost response from a name
+    /// collision.
     pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), Failure> {
         let path = self.path(name);
         let put = async |mode| {
@@ -205,7 +206,7 @@ impl Place {
             self.store.put_opts(&path, payload.clone(), options).await
         };
         let done = match put(PutMode::Create).await {
-            // Some stores know no conditions. The name is as good as unique; what is left is to look.
+            // Some stores lack conditional writes. Names are practically unique, so an existence check suffices.
             Err(error) if trouble::is_unsupported(&error) => match self.look(name).await? {
                 None => put(PutMode::Overwrite).await,
                 Some(_) => Err(object_store::Error::AlreadyExists {
@@ -225,7 +226,7 @@ impl Place {
         if there { Ok(()) } else { Err(self.failed(Doing::Writing, &error)) }
     }
 
-    /// True: it was there.
+    /// Deletes an object and returns whether it existed.
     pub(super) async fn delete(&self, name: &str) -> Result<bool, Failure> {
         match self.store.delete(&self.path(name)).await {
             Ok(()) => Ok(true),

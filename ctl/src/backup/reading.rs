@@ -1,4 +1,4 @@
-//! A backup, read back and judged again.
+//! Reads and verifies a backup.
 
 use bytes::Bytes;
 use conclave_server::snapshot::{Broken, Passing};
@@ -13,14 +13,13 @@ use super::{
 };
 use crate::failure::{Failure, code};
 
-/// Read in one request; one more is under way while this one is judged.
+/// Bytes per request. The next chunk is prefetched during verification.
 pub(super) const PIECE: u64 = 8 << 20;
 
-/// Reads all of a backup, hands out its bytes, and tells whether they are what the manifest says. What was handed out
-/// counts only once this ends well.
+/// Streams a backup to `each` and verifies it against the manifest. The bytes are valid only if this succeeds.
 ///
 /// # Errors
-/// If it is not there, not sound, not what its manifest says, or `each` fails.
+/// Fails if the backup is missing, corrupt or differs from its manifest, or if `each` fails.
 pub(crate) async fn read(
     place: &Place,
     manifest: &Manifest,
@@ -62,7 +61,7 @@ pub(crate) async fn read(
     Ok(())
 }
 
-/// The piece that begins here, on its way; at the end an empty one.
+/// Starts fetching the chunk at `from`. It is empty at the end of the object.
 fn fetch(place: &Place, object: &Object, from: u64) -> tokio::task::JoinHandle<object_store::Result<Bytes>> {
     let (place, object, to) = (place.clone(), object.clone(), (from + PIECE).min(object.bytes));
     tokio::spawn(async move { if from < to { place.piece(&object, from, to).await } else { Ok(Bytes::new()) } })

@@ -165,8 +165,8 @@ pub(crate) async fn sweep(
 }
 
 impl Place {
-    /// A folder keeps what was written of an object under its name with `#` and a number, which the store does not list.
-    /// What cannot be cleared away now is tried again the next time.
+    /// Removes stale temporary files (`NAME#NUMBER`) from a local directory; the store does not list them. Failures are
+    /// retried on the next prune.
     async fn clear_staged(&self) {
         let Some(folder) = &self.folder else { return };
         let Ok(entries) = std::fs::read_dir(folder) else { return };
@@ -207,7 +207,7 @@ mod tests {
         DateTime::from_timestamp(seconds, 0).unwrap()
     }
 
-    /// (cluster, age in seconds, whether it is good), in any order.
+    /// Builds a catalog from (cluster, age in seconds, is valid), in any order.
     fn made(backups: &[(u8, i64, bool)]) -> Catalog {
         let mut catalog = Catalog::default();
         for (number, (cluster, age, good)) in backups.iter().enumerate() {
@@ -267,7 +267,7 @@ mod tests {
             let catalog = made(&backups);
             let plan = plan(&catalog, rules, time(NOW));
             assert_eq!(plan.keep.len() + plan.delete.len(), backups.len(), "seed {seed}");
-            // The rules, said otherwise: of each cluster's good ones by age, which are above both lines.
+            // Reference model: delete each cluster's valid backups that exceed both limits.
             let mut expected = Vec::new();
             for cluster in 0..3 {
                 let mut good: Vec<_> = backups.iter().filter(|(of, _, good)| *of == cluster && *good).collect();

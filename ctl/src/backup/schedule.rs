@@ -1,15 +1,15 @@
-//! When the next backup is due, how long to wait after one that failed, and what is told of it to a machine.
+//! Backup scheduling, retry backoff and metrics.
 
 use std::{fmt::Write, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-/// After the first attempt that failed; doubled each time.
+/// Initial retry delay, doubled after each failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
-/// How long to wait: until `every` has passed since the last backup was begun. One that says it was begun in the time to
-/// come was so by another clock, and is waited for no longer than `every`.
+/// Returns the time until `every` has passed since the last backup started. If clock skew puts that start in the
+/// future, returns `every`.
 pub(crate) fn due(last: Option<DateTime<Utc>>, every: Duration, now: DateTime<Utc>) -> Duration {
     let Some(last) = last else { return Duration::ZERO };
     let gap = TimeDelta::from_std(every).unwrap_or(TimeDelta::MAX);
@@ -17,21 +17,21 @@ pub(crate) fn due(last: Option<DateTime<Utc>>, every: Duration, now: DateTime<Ut
     (gap - passed).to_std().unwrap_or_default()
 }
 
-/// The pause after so many attempts that failed.
+/// Returns the retry delay after `failed` failures.
 pub(crate) fn pause(failed: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(LONGEST_PAUSE)
 }
 
-/// What a machine is told, in the form that Prometheus' text files have.
+/// Backup metrics, for a Prometheus text file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pulse {
     pub(crate) last_success: Option<DateTime<Utc>>,
     pub(crate) revision: i64,
     pub(crate) bytes: u64,
     pub(crate) took: Duration,
-    /// Backups that were due and did not come about since the last that did.
+    /// Scheduled backups that failed since the last success.
     pub(crate) missed: u32,
-    /// Up to when increments have everything.
+    /// Time up to which increments hold all writes.
     pub(crate) shipped: Option<DateTime<Utc>>,
     pub(crate) rehearsed: Option<DateTime<Utc>>,
 }

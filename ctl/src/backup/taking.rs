@@ -1,4 +1,4 @@
-//! A backup while it is taken: what a member streams is judged, hashed and sent on, piece by piece.
+//! Takes a backup: validates, hashes and uploads a member's snapshot stream in chunks.
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -19,22 +19,22 @@ use super::{
 };
 use crate::failure::{Failure, code};
 
-/// Whose state it is, by the first message of the stream.
+/// The snapshot's origin, from the first message of the stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Source {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
     pub(crate) revision: i64,
     pub(crate) server_version: String,
-    /// How long the archive may become; only parts are planned by it.
+    /// Estimated snapshot size, used only to size upload parts.
     pub(crate) estimate: u64,
-    /// The chain of increments that was being written before the member was asked.
+    /// The chain of increments that was active before the snapshot request.
     pub(crate) chain: Option<String>,
     pub(crate) lineage: Vec<String>,
     pub(crate) serializable: bool,
 }
 
-/// One backup that is not there yet.
+/// A backup in progress.
 pub(crate) struct Taking {
     place: Place,
     name: Name,
@@ -42,7 +42,7 @@ pub(crate) struct Taking {
     created: DateTime<Utc>,
     judge: Passing,
     sealer: Sealer,
-    /// Of what is stored, as `bytes` is.
+    /// Covers the stored (possibly encrypted) data, as `bytes` does.
     digest: Context,
     keys: u64,
     bytes: u64,
@@ -71,8 +71,10 @@ impl Taking {
         self.bytes
     }
 
+    /// Validates and uploads the next chunk.
+    ///
     /// # Errors
-    /// If it is not the next piece of an archive, or the store takes no more. There will be no backup.
+    /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
     pub(crate) async fn push(&mut self, piece: Bytes) -> Result<(), Failure> {
         let keys = &mut self.keys;
         self.judge.push(&piece, &mut |records| count(keys, &records)).map_err(broken)?;
@@ -147,7 +149,7 @@ impl Taking {
         Ok(manifest)
     }
 
-    /// Takes back what was sent.
+    /// Discards the partial upload.
     pub(crate) async fn abort(self) {
         self.upload.abort().await;
     }

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 const CLUSTER: u64 = 0xc1;
 const REVISION: i64 = 90;
 
-/// What a member streams: so many keys with values of this size, which do not repeat.
+/// Builds a snapshot stream of `keys` keys with pseudorandom values of `value` bytes.
 fn streamed(keys: u32, value: usize) -> Vec<u8> {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
@@ -106,7 +106,7 @@ async fn objects(store: &InMemory) -> Vec<String> {
     listed.objects.into_iter().map(|object| object.location.to_string()).collect()
 }
 
-/// In one request, and in several parts.
+/// Covers single-request and multipart uploads.
 #[tokio::test]
 async fn what_was_taken_is_read_back() {
     let folder = tempfile::tempdir().unwrap();
@@ -156,11 +156,11 @@ async fn a_name_that_exists_is_refused() {
     let refused = take(&place, &second, 1).await.unwrap_err();
     assert!(refused.to_string().contains("already exists") && refused.to_string().contains("never overwritten"));
     assert_eq!(bytes_of(&place, &manifest).await.unwrap(), first);
-    // The manifest too, by itself.
+    // The manifest cannot be overwritten either.
     let name = Name::parse(&manifest.name).unwrap();
     assert!(place.create(&name.object(Part::Manifest), b"{}".as_slice().into()).await.is_err());
     assert_eq!(newest(&place).await.unwrap(), Some(manifest.clone()));
-    // Our own bytes there are an answer that was lost.
+    // Identical contents count as a retry after a lost response.
     place.create(&name.object(Part::Manifest), manifest.encode().into()).await.unwrap();
     assert_eq!(objects(&store).await.len(), 2);
 }
@@ -177,14 +177,14 @@ async fn damage_is_seen() {
         store.put(&path, altered.into()).await.unwrap();
         assert!(bytes_of(&place, &manifest).await.is_err(), "byte {at}");
     }
-    // A sound archive that is another one.
+    // A valid but different snapshot.
     let other = streamed(31, 1_000);
     store.put(&path, other.clone().into()).await.unwrap();
     assert!(bytes_of(&place, &manifest).await.is_err());
     let mut fitting = manifest.clone();
     (fitting.archive.bytes, fitting.archive.sha256) = (other.len() as u64, "00".repeat(32));
     assert!(bytes_of(&place, &fitting).await.unwrap_err().text().contains("SHA-256"));
-    // Cut: seen by a look already, and then an older one is the newest that can be used.
+    // The listing detects truncation, so the older backup becomes the newest usable one.
     let older = take_at(&place, &whole, -60).await;
     store.put(&path, whole[..whole.len() - 1].to_vec().into()).await.unwrap();
     let catalog = catalog(&place).await.unwrap();
@@ -224,7 +224,7 @@ async fn a_sweep_takes_what_the_plan_says_and_nothing_else() {
     sweep(&place, &plan, |_| Ok(())).await.unwrap();
 }
 
-/// What a run that was killed leaves in a folder is cleared away, once it is old, and nothing that only looks like it.
+/// Pruning removes old temporary files of a killed run, but not unrelated files with similar names.
 #[tokio::test]
 async fn leftovers_in_a_folder_go_after_a_day() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,11 +1,11 @@
-//! What a store says when it refuses, and what to do about it.
+//! Turns object store errors into messages with hints.
 
 use std::error::Error as _;
 
 use super::place::Kind;
 use crate::failure::{Failure, code};
 
-/// What was tried.
+/// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doing {
     Opening,
@@ -15,7 +15,7 @@ pub(super) enum Doing {
     Deleting,
 }
 
-/// A store's answer may be a page of HTML.
+/// Maximum message length. A store may respond with a whole HTML page.
 const LONGEST: usize = 600;
 
 pub(super) fn failed(kind: Kind, place: &str, doing: Doing, error: &object_store::Error) -> Failure {
@@ -38,7 +38,7 @@ pub(super) fn failed(kind: Kind, place: &str, doing: Doing, error: &object_store
     }
 }
 
-/// Whether the store knows no such kind of request.
+/// Returns whether the store does not support the request.
 pub(super) fn is_unsupported(error: &object_store::Error) -> bool {
     match error {
         object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. } => true,
@@ -49,7 +49,7 @@ pub(super) fn is_unsupported(error: &object_store::Error) -> bool {
     }
 }
 
-/// All that the chain of causes says, each part once, on one line, without what signs a request.
+/// Formats the error chain on one line, without repetition or request signatures.
 fn text(error: &object_store::Error) -> String {
     let mut said = error.to_string();
     let mut at = error.source();
@@ -60,7 +60,7 @@ fn text(error: &object_store::Error) -> String {
         }
         at = error.source();
     }
-    // All three clouds answer in XML, and say there what the rest only wraps.
+    // All three clouds put the real error in an XML body.
     if let (Some(code), Some(message)) = (element(&said, "Code"), element(&said, "Message")) {
         said = format!("{code}: {message}");
     }
@@ -78,7 +78,7 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
-/// Who reads a log must not be able to send the request again.
+/// Redacts signatures, so that requests cannot be replayed from logs.
 fn without_signature(word: &str) -> String {
     const SECRETS: [&str; 4] = ["sig=", "X-Amz-Signature=", "X-Amz-Security-Token=", "X-Goog-Signature="];
     let mut word = word.to_owned();

@@ -1,4 +1,4 @@
-//! Bytes on their way into one object, which is not there until the last of them is.
+//! Streams an upload to one object, which appears only when complete.
 
 use bytes::Bytes;
 use object_store::{MultipartUpload, ObjectStoreExt, PutPayloadMut};
@@ -11,25 +11,24 @@ use super::{
 };
 use crate::failure::{Failure, code};
 
-/// The least part: stores want 5 MiB at least.
+/// Minimum part size. Stores require at least 5 MiB.
 const LEAST_PART: u64 = 8 << 20;
-/// S3 and GCS take 10,000 parts of an object.
+/// The S3 and GCS limit on parts per object.
 const MAX_PARTS: u64 = 10_000;
-/// Parts are made so large that so many would do for what the store is estimated to need: an estimate may be off four
-/// times, and no more parts than needed are held in memory.
+/// Target part count for the estimated size. Tolerates a fourfold underestimate while keeping buffered parts small.
 const PLANNED_PARTS: u64 = MAX_PARTS / 4;
-/// S3 takes no larger part than 5 GiB; long before that memory would be missing.
+/// Maximum part size. S3 allows 5 GiB, but that would exhaust memory.
 const LARGEST_PART: u64 = 512 << 20;
-/// Parts that are under way while another one fills.
+/// Maximum parts in flight while the next is buffered.
 const UNDER_WAY: usize = 2;
 
-/// One object that is being written. Memory: what fills, and what is under way.
+/// An upload in progress. Holds the current part and those in flight in memory.
 pub(super) struct Upload {
     place: Place,
     name: Name,
     part: usize,
     filling: PutPayloadMut,
-    /// Since the first part was full; what ends before that goes in one request, which knows a condition.
+    /// Set once the first part is full. Smaller objects use a single conditional request.
     parts: Option<Parts>,
     sent: u64,
 }
@@ -39,7 +38,7 @@ struct Parts {
     tasks: JoinSet<object_store::Result<()>>,
 }
 
-/// All parts but the last have this size: some stores want them equal.
+/// Returns the size of all parts but the last. Some stores require equal sizes.
 pub(super) fn part_for(estimate: u64) -> u64 {
     estimate.div_ceil(PLANNED_PARTS).next_multiple_of(1 << 20).clamp(LEAST_PART, LARGEST_PART)
 }
@@ -50,7 +49,7 @@ impl Upload {
         Self { place, name, part, filling: PutPayloadMut::new(), parts: None, sent: 0 }
     }
 
-    /// Waits while enough is under way.
+    /// Appends bytes, waiting if too many parts are in flight.
     pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), Failure> {
         while !bytes.is_empty() {
             let room = self.part - self.filling.content_length();
@@ -85,7 +84,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Makes the object.
+    /// Completes the upload.
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
         if self.parts.is_none() {
             let payload = std::mem::take(&mut self.filling).freeze();
@@ -112,7 +111,7 @@ impl Upload {
         self.place.find_after_error(&self.name.object(Part::Archive)).await.map(drop).ok_or_else(|| failed(error))
     }
 
-    /// Takes back what was sent. What a store keeps that does not answer now, its own rules have to clear away.
+    /// Aborts the upload. If the store does not respond, its lifecycle rules must remove the parts.
     pub(super) async fn abort(mut self) {
         if let Some(parts) = &mut self.parts {
             parts.tasks.shutdown().await;

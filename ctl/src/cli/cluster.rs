@@ -1,4 +1,4 @@
-//! Members, their state and their files.
+//! Arguments of the member, status and data file commands.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! What people look at, and change by hand.
+//! Arguments of the commands for browsing and editing keys.
 
 use std::ffi::OsString;
 

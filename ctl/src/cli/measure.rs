@@ -1,4 +1,4 @@
-//! What a cluster does, how well, and what is wrong with it.
+//! Arguments of the monitoring, benchmark and diagnosis commands.
 
 use std::time::Duration;
 

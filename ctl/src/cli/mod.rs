@@ -1,19 +1,18 @@
-//! The command line: which commands there are, what they take, and how a line that makes no sense is answered.
+//! Defines and parses the command line.
 //!
-//! It promises that a line which etcdctl 3.7.1 takes is taken with the same meaning, and that a line which etcdctl
-//! refuses is refused with the same first line of text and the same exit code. clap reads the line; [`parse`] bends it
-//! where Go's flag package differs (`--flag=false`, values that begin with a dash, the last of two counts).
+//! A command line that etcdctl 3.7.1 accepts has the same meaning here, and one that it rejects gets the same first
+//! error line and exit code. [`parse`] adapts clap to Go's flag package: `--flag=false`, values that start with a dash,
+//! and repeated flags where the last wins.
+//!
+//! [`read`] uses environment values as defaults for global flags, runs clap, rejects conflicts, translates errors and
+//! returns a [`Cli`]. Execution is in `commands`, and output in `print`.
 //!
 //! *Invariants*
-//! - Every flag of etcdctl is known here, with its default, or its absence is listed in `docs/conclavectl.md`
+//!
+//! - Every etcdctl flag exists with its default, or is listed as missing in `docs/conclavectl.md`
 //!   (`parse::tests::flags_of_etcdctl`).
-//! - A setting in the environment counts only if no flag says otherwise, and both at once are refused
+//! - An environment variable applies only if its flag is absent. Setting both is an error
 //!   (`parse::tests::environment`).
-//!
-//! *Life of a line*: [`read`] gives each global flag the environment's value as its default, lets clap parse, refuses
-//! conflicts, and hands out a [`Cli`]; texts of clap's errors become those of etcdctl's.
-//!
-//! *Not here*: what the commands do (`commands`), values in answers (`print`).
 
 mod value;
 

@@ -1,4 +1,4 @@
-//! clap, bent to what Go's flag package does, and its errors in etcdctl's words.
+//! Adapts clap to Go's flag syntax and etcdctl's error messages.
 
 use std::{
     collections::BTreeMap,
@@ -16,19 +16,19 @@ use clap::{
 use super::{Cli, globals::SaidBy, help, value};
 use crate::failure::{Failure, code};
 
-/// Prefixes of environment variables; the first one that is set counts.
+/// Environment variable prefixes, in order of precedence.
 const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
-/// Read by `watch` and by `contexts`, and no flags.
+/// Variables that have no flag. `watch` and `contexts` read them.
 const NO_FLAGS: [&str; 3] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG"];
 
-/// What a line asks for.
+/// The result of parsing a command line.
 pub(crate) enum Read {
     Run(Box<Cli>),
     /// A help text.
     Show(String),
 }
 
-/// Reads a line and its environment. Warnings about the environment go to `warn`.
+/// Parses the command line and environment. Warnings about the environment go to `warn`.
 pub(crate) fn read(
     line: impl IntoIterator<Item = OsString>,
     environment: &[(OsString, OsString)],
@@ -69,7 +69,7 @@ fn shape_argument(argument: Arg) -> Arg {
         return argument;
     }
     let own = argument.get_id().clone();
-    // Of a flag that is given twice the last value counts; lists grow.
+    // The last value of a repeated flag wins, except for lists.
     let argument = match argument.get_action() {
         ArgAction::Append => argument,
         _ => argument.overrides_with(own),
@@ -92,7 +92,7 @@ fn shape_argument(argument: Arg) -> Arg {
     }
 }
 
-/// The variable of a flag without its prefix.
+/// Returns a flag's environment variable, without the prefix.
 fn variable(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
@@ -106,7 +106,7 @@ fn lookup<'a>(environment: &'a [(OsString, OsString)], name: &str) -> Option<(St
     })
 }
 
-/// What the environment says becomes the default, so that its values go through the same checks as a flag's.
+/// Installs environment values as defaults, so that they are validated like flags.
 fn with_environment(command: Command, environment: &[(OsString, OsString)]) -> Command {
     command.mut_args(|argument| {
         let name = argument.get_long().map(variable);
@@ -118,7 +118,7 @@ fn with_environment(command: Command, environment: &[(OsString, OsString)]) -> C
     })
 }
 
-/// Which global flags the line and the environment give.
+/// Rejects conflicts between flags and the environment, and returns the source of each global flag that is set.
 fn check_environment(
     command: &Command,
     matches: &ArgMatches,
@@ -157,7 +157,7 @@ fn check_environment(
     Ok(said)
 }
 
-/// A line that was not taken, in etcdctl's words and with its exit codes.
+/// Translates a clap error to etcdctl's message and exit code.
 fn explain(error: &clap::Error) -> Result<Read, Failure> {
     let text = |kind| error.get(kind).map(|value| value.to_string()).unwrap_or_default();
     let failure = match error.kind() {
@@ -198,7 +198,7 @@ fn unknown(argument: &str) -> String {
     }
 }
 
-/// `--limit <LIMIT>` without the part behind the name.
+/// Extracts `--limit` from `--limit <LIMIT>`.
 fn flag_name(argument: &str) -> String {
     argument.split([' ', '[', '=']).next().unwrap_or_default().to_owned()
 }

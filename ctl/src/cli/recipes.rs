@@ -1,4 +1,4 @@
-//! The recipes of the client library, for people and scripts.
+//! Arguments of the commands that expose the client library's recipes.
 
 use std::{ffi::OsString, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Users, roles, and whether they are asked for.
+//! Arguments of `auth`, `user` and `role`.
 
 use std::ffi::OsString;
 

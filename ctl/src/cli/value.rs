@@ -1,4 +1,4 @@
-//! Values of flags as Go reads them, with Go's complaints.
+//! Parses flag values with Go's syntax and error messages.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Go's durations: a sequence of decimal numbers with units, or 0. A negative one is as good as none here.
+/// Parses a Go duration: decimal numbers with units, or 0. Negative durations become zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let quoted = crate::print::quote(text.as_bytes());
     let invalid = || format!("time: invalid duration {quoted}");

@@ -1,4 +1,4 @@
-//! One request, until it is answered, refused, or out of time.
+//! Retries a request until it succeeds, is rejected or times out.
 
 use std::{
     error::Error as _,
@@ -16,21 +16,21 @@ use crate::{
     print::escaped,
 };
 
-/// Pause after a round over all endpoints in which nobody could be reached, doubled each time up to the second.
+/// Initial delay after all endpoints fail. Doubles up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
-/// Whether a request may be sent again when it is not known what became of it.
+/// Whether a request with an unknown outcome may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It changes nothing.
+    /// Repeating it is harmless.
     Yes,
     No,
 }
 
-/// When a command gives up; nothing for those that run until they are stopped.
+/// A command's deadline, or `None` if it runs until stopped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline(Option<Instant>);
 
@@ -49,7 +49,7 @@ impl Deadline {
         self.left().is_some_and(|left| left.is_zero())
     }
 
-    /// Runs it as long as there is time.
+    /// Runs `future`, or returns `None` at the deadline.
     pub(crate) async fn limit<T>(self, future: impl Future<Output = T>) -> Option<T> {
         match self.left() {
             Some(left) => tokio::time::timeout(left, future).await.ok(),
@@ -58,20 +58,19 @@ impl Deadline {
     }
 }
 
-/// Why there is no answer.
+/// Why a request failed.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// The server's, or the connection's once it stood.
+    /// An error from the server or an established connection.
     Status(Status),
-    /// The server does not take the user and password.
+    /// Authentication failed.
     Login(Status),
-    /// The time is over; why the last attempt to connect failed, if one did.
+    /// The deadline passed. Holds the endpoint and error of the last failed connection attempt.
     Deadline { refused: Option<(String, String)> },
-    /// Found before anything was sent.
+    /// Rejected locally, before sending.
     Refused(String),
 }
 
-/// Why a session could not be begun.
 impl From<conclave_client::Error> for Fault {
     fn from(error: conclave_client::Error) -> Self {
         use conclave_client::Error;
@@ -85,7 +84,7 @@ impl From<conclave_client::Error> for Fault {
     }
 }
 
-/// What ends most commands; some have another code for it.
+/// Uses the default exit code. Some commands choose another.
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
         fault.failure(code::ERROR)
@@ -93,7 +92,7 @@ impl From<Fault> for Failure {
 }
 
 impl Fault {
-    /// As etcd's own client says it.
+    /// Returns the message that etcd's client would print.
     pub(crate) fn text(&self) -> String {
         match self {
             Self::Status(status) | Self::Login(status) => status_text(status),
@@ -102,7 +101,7 @@ impl Fault {
         }
     }
 
-    /// In a few words, for lists.
+    /// Returns a short reason, for lists.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Deadline { refused: Some((_, why)) } => why.clone(),
@@ -112,7 +111,7 @@ impl Fault {
     }
 
     pub(crate) fn failure(&self, code: i32) -> Failure {
-        // For etcdctl this is no connection at all.
+        // etcdctl treats a failed login as a connection error.
         let code = if matches!(self, Self::Login(_)) { code::BAD_CONNECTION } else { code };
         let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         match self {
@@ -155,7 +154,7 @@ impl Fault {
     }
 }
 
-/// etcd's errors are known by their text alone; others show their code.
+/// Formats a status: etcd's errors as bare text, others with their code.
 pub(crate) fn status_text(status: &Status) -> String {
     let (code, message) = (status.code(), status.message());
     if is_broken(status) {
@@ -172,7 +171,7 @@ pub(crate) fn status_text(status: &Status) -> String {
     format!("rpc error: code = {name} desc = {message}")
 }
 
-/// Whether the connection ended rather than the server answering.
+/// Returns whether the status is a transport failure rather than a server response.
 fn is_broken(status: &Status) -> bool {
     status.source().is_some() && status.code() != Code::OutOfRange
 }
@@ -188,7 +187,7 @@ fn broken_text(status: &Status) -> String {
 }
 
 impl Client {
-    /// Sends a request, over a connection that is there or the first one that can be made.
+    /// Sends a request, connecting first if needed.
     pub(crate) async fn call<T, R>(
         &mut self,
         repeat: Repeat,
@@ -264,7 +263,7 @@ impl Client {
             && stale.iter().any(|text| error.ends_with(text))
     }
 
-    /// A message with what every request carries.
+    /// Wraps a message with the timeout, API version and auth token.
     pub(crate) fn request<T>(&self, message: T, deadline: Deadline) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(left) = deadline.left() {
@@ -329,7 +328,7 @@ impl Client {
         Fault::Deadline { refused: self.refused.clone() }
     }
 
-    /// Says who asks, once. A server that asks nobody is content with that.
+    /// Authenticates unless a token is cached. Succeeds if the server has authentication disabled.
     async fn authenticate(&mut self, channel: &Channel, deadline: Deadline) -> Result<(), Fault> {
         if self.token.is_some() {
             return Ok(());

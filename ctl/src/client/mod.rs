@@ -1,19 +1,19 @@
-//! The way to the cluster: endpoints, TLS, who asks, and what is tried again.
+//! Connects to the cluster: endpoints, TLS, credentials and retries.
 //!
-//! It promises that a request which may have reached a member is sent a second time only if that cannot change
-//! anything twice, and that a command ends when its time is over, with the reason of the last attempt.
+//! A request that may have reached a member is retried only if it is idempotent. A command that times out reports the
+//! last attempt's error.
 //!
 //! *Invariants*
-//! - *A write is sent once.* Only before a connection stands is another endpoint tried for it ([`Client::call`];
+//!
+//! - A write is sent once. It fails over only before a connection is established ([`Client::call`];
 //!   `tests::a_write_is_not_repeated`).
-//! - *Attempts are bounded* by the command's deadline, and for requests without one by [`MAX_ATTEMPTS`].
-//! - *Who the server is gets checked* unless `--insecure-skip-tls-verify` says otherwise (`tls`).
+//! - Attempts are bounded by the command's deadline, or by [`MAX_ATTEMPTS`] if it has none.
+//! - The server's certificate is verified unless `--insecure-skip-tls-verify` is set (`tls`).
 //!
-//! The library's `TransportOptions::dial_any` chooses the member, and its `failover` decides when a read moves to another.
+//! The library's `TransportOptions::dial_any` chooses the member, and its `failover` decides when a read moves to
+//! another. Watches and renewals that outlive a connection are in `commands`, and error messages in `failure`.
 //!
-//! *Not here*: watches and renewals that outlive a connection (`commands`), texts for people (`failure`).
-//!
-//! References: etcd's `client/v3` for what may be tried again, gRPC's connection back-off.
+//! References: etcd's `client/v3` retry rules, gRPC's connection backoff.
 
 mod call;
 mod password;
@@ -41,11 +41,11 @@ use crate::{
     failure::{Failure, code},
 };
 
-/// A read is tried so often where no deadline ends it before, as etcd's own client does.
+/// Maximum attempts for a read, as in etcd's client.
 const MAX_ATTEMPTS: u32 = 100;
-/// Below this gRPC servers take probes for an attack; etcd's own client raises shorter intervals to the same.
+/// gRPC servers treat more frequent pings as abuse. etcd's client has the same minimum.
 const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
-/// What etcd's own client refuses to send.
+/// The default request size limit of etcd's client.
 const MAX_SEND: usize = 2 << 20;
 
 /// How to reach members, from the global flags.
@@ -104,7 +104,7 @@ impl Config {
         })
     }
 
-    /// The same for what is held by a session.
+    /// Returns equivalent options for the client library.
     pub(crate) fn options(&self) -> conclave_client::Options {
         let endpoints = self.targets.iter().cycle().skip(self.preferred.load(Relaxed)).take(self.targets.len());
         let endpoints = endpoints.map(|target| target.text.clone());
@@ -117,7 +117,7 @@ impl Config {
         }
     }
 
-    /// The same for other members.
+    /// Returns the same settings with different endpoints.
     pub(crate) fn to(&self, targets: Vec<Endpoint>) -> Self {
         Self { targets, preferred: Arc::default(), ..self.clone() }
     }
@@ -144,7 +144,7 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
     Ok(Some(Credentials::Password { user, password }))
 }
 
-/// Connections to the members of one list, used one at a time. A clone shares them until one of them ends.
+/// A client that uses one endpoint at a time. Clones share the connection until it ends.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) config: Arc<Config>,

@@ -1,10 +1,10 @@
-//! Asking for a password without showing it.
+//! Prompts for a password without echo.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-/// From a terminal without echo, else a line of the standard input.
+/// Reads a password from the terminal without echo, or a line from redirected standard input.
 pub(crate) fn ask(prompt: &str) -> io::Result<String> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
@@ -17,7 +17,7 @@ pub(crate) fn ask(prompt: &str) -> io::Result<String> {
     silent.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Flush, &silent)?;
     let read = line();
-    // The terminal must echo again whatever was read.
+    // Restore echo even if the read failed.
     tcsetattr(&stdin, OptionalActions::Flush, &before)?;
     eprintln!();
     read

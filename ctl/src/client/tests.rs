@@ -1,4 +1,4 @@
-//! Against servers that are no more than sockets.
+//! Tests against fake servers on plain sockets.
 
 use clap::FromArgMatches;
 use conclave_proto::etcdserverpb as pb;
@@ -17,10 +17,10 @@ fn client(line: &str) -> Client {
     Client::new(Config::new(&globals(line)).unwrap())
 }
 
-/// What a server says first: that it has no wishes (RFC 9113, section 6.5).
+/// The server preface: an empty SETTINGS frame (RFC 9113, section 6.5).
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// A place where connections are taken, and no request is answered.
+/// Returns an address that accepts connections but never responds to requests.
 async fn silent() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -34,7 +34,7 @@ async fn silent() -> String {
     address
 }
 
-/// A place where nobody listens.
+/// Returns an address with no listener.
 async fn nobody() -> String {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
 }
@@ -62,7 +62,7 @@ async fn the_next_endpoint_is_tried_where_nobody_listens() {
     assert_eq!(client.endpoint(), silent);
 }
 
-/// What became of a write is not known once it went out: a second one could count twice.
+/// A sent write has an unknown outcome, so a retry could apply it twice.
 #[tokio::test]
 async fn a_write_is_not_repeated() {
     let (one, two) = (silent().await, silent().await);

@@ -1,4 +1,4 @@
-//! TLS as the flags say: whom to trust, and what to show.
+//! Builds the TLS configuration from flags.
 
 use std::{path::Path, sync::Arc};
 
@@ -11,7 +11,7 @@ use rustls::ClientConfig;
 use crate::{cli::Globals, failure::Failure};
 use conclave_client::{Encryption, Endpoint};
 
-/// The TLS settings; nothing if no flag asks for TLS and no endpoint needs it.
+/// Returns `None` if no flag or endpoint requires TLS.
 pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Failure> {
     let named = [&globals.cacert, &globals.cert, &globals.key].iter().any(|file| !file.is_empty());
     let wanted = named || !globals.insecure_transport || globals.insecure_skip_tls_verify;
@@ -41,7 +41,7 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
     Ok(Some(Arc::new(config)))
 }
 
-/// For a look at who answers: nothing is checked, and nothing that matters may be sent.
+/// Returns a configuration that skips verification, for probing. Never send sensitive data with it.
 pub(super) fn anybody() -> Option<ClientConfig> {
     tls::client_config(&TlsFlags::default(), &Trusting::Anybody, None).ok()
 }

@@ -1,4 +1,4 @@
-//! A page over HTTP from a port of a member: its metrics, and what can be seen on the way to them.
+//! Fetches a member's HTTP pages, such as metrics, and observes its clock and certificate.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -10,26 +10,26 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
 use super::Config;
 
-/// The metrics of etcd with all histograms of all methods are a tenth of it.
+/// Maximum body size: ten times etcd's metrics with all histograms enabled.
 const LONGEST: usize = 16 << 20;
 
-/// What a visit showed.
+/// The result of an HTTP request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visit {
     pub(crate) text: String,
-    /// What the other end's clock was ahead of ours, at least and at most, in seconds.
+    /// Lower and upper bounds on how far the server's clock is ahead, in seconds.
     pub(crate) ahead: Option<(f64, f64)>,
     pub(crate) certificate: Option<Validity>,
 }
 
-/// From when until when a certificate is good, in seconds since 1970.
+/// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Validity {
     pub(crate) not_before: i64,
     pub(crate) not_after: i64,
 }
 
-/// Connections to one port, which are kept for the next visit.
+/// An HTTP client for one port, with connection reuse.
 #[derive(Clone)]
 pub(crate) struct Visitor {
     http: reqwest::Client,
@@ -37,8 +37,10 @@ pub(crate) struct Visitor {
 }
 
 impl Config {
+    /// Creates an HTTP client for `target`.
+    ///
     /// # Errors
-    /// If the settings allow no connection there.
+    /// Fails if the connection settings are invalid.
     pub(crate) fn visitor(&self, target: &Endpoint) -> Result<Visitor, String> {
         let tls = match target.tls {
             Encryption::Never => None,
@@ -47,7 +49,7 @@ impl Config {
         Visitor::new(target, tls.cloned(), self.links.dial_timeout)
     }
 
-    /// What a member that does not answer as the settings say speaks instead: `https` or `http`.
+    /// Returns `https` or `http` if the member uses that scheme instead of the configured one.
     pub(crate) async fn speaks_instead(&self, target: &Endpoint) -> Option<&'static str> {
         let encrypted = match target.tls {
             Encryption::Never => false,
@@ -57,7 +59,7 @@ impl Config {
         let answer = Visitor::new(target, tls, self.links.dial_timeout).ok()?.get("/health").await;
         match (encrypted, answer) {
             (true, Ok(_)) => Some("http"),
-            // Whoever sends an alert, as for a certificate that was not shown, speaks TLS.
+            // A TLS alert, such as for a missing client certificate, also proves TLS.
             (false, Ok(visit)) if visit.certificate.is_some() => Some("https"),
             (false, Err(why)) if why.contains("received fatal alert") => Some("https"),
             _ => None,
@@ -67,7 +69,7 @@ impl Config {
 
 impl Visitor {
     fn new(target: &Endpoint, tls: Option<ClientConfig>, patience: Duration) -> Result<Self, String> {
-        // Fails if it was done before, which is as good.
+        // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let scheme = if tls.is_some() { "https" } else { "http" };
         // Members are reached directly, as for every other request.
@@ -83,8 +85,10 @@ impl Visitor {
         Ok(Self { http, base: format!("{scheme}://{}", target.authority()) })
     }
 
+    /// Fetches `path`.
+    ///
     /// # Errors
-    /// Why there is no page, in words.
+    /// Returns a description of the failure.
     pub(crate) async fn get(&self, path: &str) -> Result<Visit, String> {
         let begun = unix_seconds();
         let mut answer = self.http.get(format!("{}{path}", self.base)).send().await.map_err(|e| innermost(&e))?;
@@ -104,14 +108,13 @@ impl Visitor {
     }
 }
 
-/// Where members show their metrics.
 pub(crate) const METRICS: &str = "/metrics";
 
 fn unix_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// `Date` is cut to the second, and was written at some time between the request and now.
+/// Bounds the clock offset. `Date` is truncated to seconds, and was written between `begun` and now.
 fn ahead(date: &str, begun: f64) -> Option<(f64, f64)> {
     let written = DateTime::parse_from_rfc2822(date).ok()?.timestamp() as f64;
     Some((written - unix_seconds(), written + 1.0 - begun))

@@ -28,7 +28,7 @@ pub(super) async fn run(globals: &Globals, command: &Alarm) -> Result<(), Failur
     session.print(&Answer::Alarm(answer?))
 }
 
-/// Each alarm that is there is cleared by name; the answer lists those.
+/// Clears each active alarm and returns those cleared.
 async fn disarm_all(client: &mut Client, deadline: Deadline) -> Result<pb::AlarmResponse, Fault> {
     let raised = endpoint::alarms(client, deadline).await?;
     let mut cleared = pb::AlarmResponse::default();

@@ -37,7 +37,7 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
     }
 }
 
-/// A user `root` without the role gets it on the way.
+/// Enables authentication, first granting `root` the root role if needed.
 async fn enable(client: &mut Client) -> Result<(), Fault> {
     let root = || "root".to_owned();
     match ask!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}) {

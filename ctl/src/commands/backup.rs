@@ -1,4 +1,4 @@
-//! `backup`: between the member that streams and the place that keeps ([`crate::backup`]).
+//! `backup`: connects a member's snapshot stream to a backup location ([`crate::backup`]).
 
 use std::{
     fs::File,
@@ -39,7 +39,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             no_more("create", &args)?;
             let place = open("create", "--to", &to.to, &to.store)?;
             let session = Session::new(globals)?;
-            // Opened first: of a backup that is there nobody is to hear that it failed.
+            // Create the file first, so that a bad path cannot fail a backup that is already stored.
             let note = (!manifest.is_empty()).then(|| File::create(&manifest)).transpose()?;
             let made = create(&session, &place, &taken, None, &mut Stop::new()?).await?;
             if let Some(mut note) = note {
@@ -104,7 +104,7 @@ fn no_more(command: &str, args: &[String]) -> Result<(), Failure> {
     }
 }
 
-/// Nothing: no rule was given.
+/// Returns `None` if no retention rule was given.
 fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
     let bad = |flag: &str| Failure::bad_args(format!("{flag} is negative or too large"));
     let last = usize::try_from(keep.keep_last).map_err(|_| bad("--keep-last"))?;
@@ -125,13 +125,13 @@ fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Plac
     let mut place = Place::open(url, &access)?;
     place.keys = store.encryption_key_file.as_deref().map(Keys::read).transpose()?.unwrap_or_default();
     if place.is_folder() {
-        // Whoever reads a backup has every key and value of the cluster.
+        // Keep backups private: they contain every key and value.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     }
     Ok(place)
 }
 
-/// SIGINT and SIGTERM, which end a backup so that nothing of it is left.
+/// Listens for SIGINT and SIGTERM, which abort a backup cleanly.
 pub(super) struct Stop {
     int: Signal,
     term: Signal,
@@ -159,7 +159,7 @@ impl Stop {
     }
 }
 
-/// A backup that is there.
+/// A completed backup.
 pub(super) struct Made {
     pub(super) manifest: Manifest,
     pub(super) took: Duration,
@@ -178,7 +178,7 @@ impl Made {
     }
 }
 
-/// Takes one backup, whole or not at all.
+/// Takes one backup atomically.
 pub(super) async fn create(
     session: &Session,
     place: &Place,
@@ -218,13 +218,13 @@ fn interrupted() -> Failure {
     Failure::new(code::INTERRUPTED, "interrupted before the backup was complete")
 }
 
-/// What one member streams.
+/// A member's snapshot stream.
 struct Stream {
     endpoint: String,
     source: Source,
     first: Option<pb::SnapshotResponse>,
     rest: Streaming<pb::SnapshotResponse>,
-    /// The connection ends with it.
+    /// Keeps the connection open.
     _client: Client,
 }
 
@@ -244,7 +244,7 @@ async fn pass(stream: &mut Stream, taking: &mut Taking, progress: &mut Progress)
     }
 }
 
-/// Opens a stream at the best member that gives one.
+/// Opens a snapshot stream on the best available member.
 async fn first_that_streams(session: &Session, stale: bool) -> Result<Stream, Failure> {
     let targets = in_order(session).await;
     let mut failure = None;
@@ -262,7 +262,8 @@ async fn first_that_streams(session: &Session, stale: bool) -> Result<Stream, Fa
     })
 }
 
-/// Those of --endpoints that answer, followers first and the one that has most in front; then the rest, for its errors.
+/// Orders --endpoints: followers (most up to date first), the leader, learners, then unresponsive members, for their
+/// errors.
 async fn in_order(session: &Session) -> Vec<Endpoint> {
     let targets = session.config.targets.clone();
     if targets.len() < 2 {
@@ -300,7 +301,7 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
     client.connected(deadline).await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
     let mut least = 0;
     if !stale {
-        // Once this member has answered a linearizable read, its state holds all that was acknowledged before.
+        // After a linearizable read, this member has every previously acknowledged write.
         let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
         match ask!(client, by deadline, Repeat::Yes, KvClient.range, request) {
             Ok(answer) => least = answer.header.unwrap_or_default().revision,
@@ -369,7 +370,7 @@ pub(super) async fn by_name(place: &Place, text: &str) -> Result<Manifest, Failu
     state.map_err(|why| Failure::new(code::ERROR, format!("{name} in {}: {why}", place.shown())))
 }
 
-/// Reads all of it.
+/// Reads and verifies a whole backup.
 async fn judge(place: &Place, manifest: &Manifest) -> Result<(), Failure> {
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
     let done = read(place, manifest, |_, left| {
@@ -409,7 +410,7 @@ async fn verify(place: &Place, args: &[String], all: bool, test_restore_dir: Opt
     }
 }
 
-/// A backup and its increments up to the entry `next`, behind which another one that is verified goes on.
+/// Verifies a backup and its increments up to index `next`, where the next verified backup starts.
 async fn verify_one(place: &Place, chains: &Chains, manifest: &Manifest, next: u64) -> Result<String, Failure> {
     judge(place, manifest).await?;
     let Manifest { name, revision, cluster, keys, archive, .. } = manifest;
@@ -450,7 +451,7 @@ async fn verify_all(
     Ok(())
 }
 
-/// Gets a backup into a file, which has its name once all of it was judged and is on disk.
+/// Downloads a backup. The file gets its final name only once verified and synced.
 pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
     let cannot = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
     if file.symlink_metadata().is_ok() {

@@ -29,7 +29,7 @@ use crate::{
     print::{Progress, emit},
 };
 
-/// Files beside a data folder, for as long as this lives: all is judged before anything is made of it.
+/// Temporary downloads next to a data directory, fully verified before use and deleted on drop.
 struct Fetched {
     archive: PathBuf,
     increments: Option<Increments>,
@@ -39,7 +39,7 @@ impl Fetched {
     async fn beside(folder: &Path, place: &Place, backup: &Manifest, until: Option<Until>) -> Result<Self, Failure> {
         let named = |end| PathBuf::from(format!("{}.{end}", folder.components().as_path().display()));
         let mut fetched = Self { archive: named("restoring"), increments: None };
-        // Of an attempt that was killed.
+        // Remove leftovers of a killed attempt.
         let _ = (fs::remove_file(&fetched.archive), fs::remove_file(named("increments")));
         place.may_read(backup)?;
         if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
@@ -130,7 +130,7 @@ async fn named_base(place: &Place, name: &str, until: Until) -> Result<Manifest,
     })
 }
 
-/// Restores a backup and all that follows it below a folder, reads what came of it, and says so.
+/// Restores a backup and its increments under `within`, reads the result and returns a summary.
 pub(super) async fn test_restore(place: &Place, backup: &Manifest, within: &Path) -> Result<String, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
     let folder = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
@@ -144,7 +144,7 @@ pub(super) async fn test_restore(place: &Place, backup: &Manifest, within: &Path
         name,
         ..Restore::default()
     };
-    // Increments are stored meanwhile.
+    // Use a blocking thread, so that increments are still stored meanwhile.
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
         let revision = work.run(&mut |_, _, _| {})?.origin.began;
         let (stopped, mut keys) = (Stopped::open(&data_dir)?, 0_u64);

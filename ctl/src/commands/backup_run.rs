@@ -1,7 +1,7 @@
-//! `backup run`: backups on a schedule, in one process that a supervisor watches.
+//! `backup run`: takes scheduled backups in one supervised process.
 //!
-//! What it says for people goes to the standard error, a line each with the time in front; the lines of backups that are
-//! there go to the standard output. What it says for machines is its exit code and `--status-file`.
+//! Timestamped logs go to standard error, and completed backups to standard output. For monitoring, use the exit code
+//! and `--status-file`.
 
 use std::{cell::RefCell, fs, ops::RangeInclusive, path::Path, time::Duration};
 
@@ -22,9 +22,9 @@ use crate::{
     print::emit,
 };
 
-/// A sleep is no longer than this, so that a clock that was set, or a machine that slept, is noticed.
+/// Maximum sleep, so that a clock change or suspend is noticed.
 const NAP: Duration = Duration::from_secs(30);
-/// More often than this a backup would begin before the one before it can be told from it.
+/// Minimum interval that gives backups distinct start times.
 const SHORTEST: Duration = Duration::from_secs(1);
 const INCREMENTS: RangeInclusive<Duration> = SHORTEST..=Duration::from_secs(300);
 
@@ -32,12 +32,12 @@ fn log(text: &str) {
     eprintln!("{} {text}", Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true));
 }
 
-/// On one line.
+/// Formats a failure on one line.
 fn line(failure: &Failure) -> String {
     failure.to_string().trim_end().replace('\n', "  ")
 }
 
-/// What backups and increments share, which go on beside each other.
+/// State shared by the concurrent backup and increment loops.
 struct Run<'r> {
     session: &'r Session,
     place: &'r Place,
@@ -45,7 +45,7 @@ struct Run<'r> {
     schedule: &'r Schedule,
     rules: Option<Rules>,
     pulse: RefCell<Pulse>,
-    /// The one that is being written.
+    /// The chain being written.
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
     base: RefCell<Option<Name>>,
@@ -120,7 +120,7 @@ pub(super) async fn run(
         ended = run.backups(found, &mut stop) => ended,
         ended = increments => ended,
     };
-    // What happened up to the end is stored too.
+    // Store a final increment.
     ended.and(run.ship(&mut shipper).await)
 }
 
@@ -192,7 +192,7 @@ impl Run<'_> {
     }
 
     async fn backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
-        // Of the last one that was begun, whether it came about or not.
+        // Start time of the last backup, successful or not.
         let mut begun = newest.as_ref().map(|backup| backup.created);
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
         let mut proven = false;
@@ -206,7 +206,7 @@ impl Run<'_> {
                     proven = true;
                     self.has(&made.manifest, made.took);
                     emit(made.text(self.place).as_bytes())?;
-                    // The one before has increments behind it, which are tried with it.
+                    // Test the previous backup, so that its increments are tested too.
                     let before =
                         newest.replace(made.manifest.clone()).filter(|before| chain.is_some() && before.chain == chain);
                     self.clear(before.as_ref().unwrap_or(&made.manifest), Scope::HistoryOf(&made.manifest.name)).await;
@@ -219,7 +219,7 @@ impl Run<'_> {
                     log(&format!("backup failed: {}", line(&failure)));
                     self.note(|pulse| pulse.missed += 1);
                     if !proven || i64::from(self.pulse.borrow().missed) == self.schedule.max_missed {
-                        // Whatever it was: 5 is for those who were told to stop.
+                        // Exit code 5 is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
                     }
                 }
@@ -229,7 +229,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Until it is time, or another chain needs a backup to begin with. False: it was told to stop.
+    /// Waits until a backup is due or a chain needs a base. Returns false on a stop signal.
     async fn wait(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
         let (mut chains, mut base_lost) = (self.chain.subscribe(), self.base_lost.subscribe());
         while !stop.was_called() {
@@ -268,7 +268,7 @@ impl Run<'_> {
         }
     }
 
-    /// Tries a backup if that is due, and then lets old ones go. What fails is done the next time: the backup is there, and that counts.
+    /// Runs a test restore if due, then prunes. Failures do not fail the backup, and are retried next time.
     async fn clear(&self, backup: &Manifest, scope: Scope<'_>) {
         let is_due = due(self.pulse.borrow().rehearsed, self.schedule.test_restore_interval, Utc::now()).is_zero();
         if let Some(folder) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
@@ -293,14 +293,14 @@ impl Run<'_> {
     }
 }
 
-/// Readers never see half of it.
+/// Writes the status file atomically.
 fn note(file: &str, pulse: &Pulse) {
     if file.is_empty() {
         return;
     }
     let part = format!("{file}.part");
     let written = fs::write(&part, pulse.text()).and_then(|()| {
-        // Another user reads it, whatever the mask for backups is.
+        // Other users must be able to read it, regardless of the backup umask.
         fs::set_permissions(&part, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
         fs::rename(&part, Path::new(file))
     });

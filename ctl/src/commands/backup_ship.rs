@@ -1,4 +1,4 @@
-//! `backup run --increments-every`: asks a member what it has applied since the last time, and stores that.
+//! `backup run --increments-every`: fetches and stores newly applied log entries.
 
 use chrono::Utc;
 use conclave_proto::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
@@ -13,9 +13,9 @@ use crate::{
 pub(super) struct Shipper<'s> {
     session: &'s Session,
     place: &'s Place,
-    /// Who answered last, and keeps its log for the next time.
+    /// The member that responded last. It retains its log for the next request.
     client: Option<Client>,
-    /// Where the chain ends; its time goes on while nothing happens.
+    /// The end of the chain. Its time advances even without writes.
     pub(super) end: Option<Increment>,
 }
 
@@ -24,7 +24,7 @@ impl<'s> Shipper<'s> {
         Self { session, place, client: None, end }
     }
 
-    /// Stores all that is acknowledged now. If the chain cannot go on, another one begins.
+    /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
     pub(super) async fn ship(&mut self) -> Result<(), Failure> {
         let mut goal = None;
         while self.end.zip(goal).is_none_or(|(end, goal)| end.last < goal) {
@@ -42,7 +42,7 @@ impl<'s> Shipper<'s> {
         Ok(())
     }
 
-    /// None: of the members that answer none can go on from the end.
+    /// Fetches the next increment. Returns `None` if no responding member can continue the chain.
     async fn ask(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
         let others = self.session.config.targets.iter().map(|target| endpoint::alone(self.session, target.clone()));
         let (mut answered, mut failure) = (false, None);

@@ -1,4 +1,4 @@
-//! `check`: whether a cluster is fast enough, by etcdctl's measures and in its words.
+//! `check`: performance checks with etcdctl's thresholds and output.
 
 use std::time::Duration;
 
@@ -19,19 +19,19 @@ use crate::{
     print::{emit, quote},
 };
 
-/// Writes a second, and by how many clients, for [`MINUTE`].
+/// Write rate and client count of each load, run for [`MINUTE`].
 const PERF: [(&str, f64, usize); 4] =
     [("s", 150.0, 50), ("m", 1_000.0, 200), ("l", 8_000.0, 500), ("xl", 15_000.0, 1_000)];
-/// Keys, and by how many clients.
+/// Key and client counts of each load.
 const DATASCALE: [(&str, u64, usize); 4] =
     [("s", 10_000, 50), ("m", 100_000, 200), ("l", 1_000_000, 500), ("xl", 3_000_000, 1_000)];
 const MINUTE: Duration = Duration::from_secs(60);
-/// More connections than this cost file descriptors, and no cluster is faster by them.
+/// More connections would use file descriptors without adding throughput.
 const CONNECTIONS: usize = 200;
-/// For compacting and giving space back, which may take long.
+/// Timeout for compaction and defragmentation.
 const TIDYING: Duration = Duration::from_secs(30);
 
-/// Of the writes that were wanted, so many must have come about.
+/// Fraction of the target write rate that must be exceeded.
 const THROUGHPUT: f64 = 0.9;
 /// In seconds.
 const SLOWEST: f64 = 0.5;
@@ -47,7 +47,7 @@ pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure
     }
 }
 
-/// What a load means, under its short or its long name.
+/// Looks up a load by its short or long name.
 fn measure<T: Copy>(all: [(&str, T, usize); 4], load: &str) -> Result<(T, usize), Failure> {
     let short = match load {
         "small" => "s",
@@ -86,7 +86,7 @@ impl Worker for Writer {
     }
 }
 
-/// Nothing that is there may be counted or deleted.
+/// Fails if the prefix has keys, which the check would count and delete.
 async fn refuse_keys(client: &mut Client, prefix: &str) -> Result<(), Failure> {
     let key = Bytes::from(prefix.to_owned());
     let request = pb::RangeRequest { range_end: state::behind(&key), key, limit: 1, ..Default::default() };
@@ -150,14 +150,14 @@ fn verdict(load: &Load, rate: f64) -> (String, bool) {
     (text + if passed { "PASS\n" } else { "FAIL\n" }, passed)
 }
 
-/// Nothing if there were none.
+/// Formats the errors, if any.
 fn errors(load: &Load) -> String {
     let head = if load.errors.is_empty() { "" } else { "FAIL: too many errors\n" };
     let each = load.errors.iter().map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}\n"));
     head.to_owned() + &each.collect::<String>()
 }
 
-/// What `--auto-compact` and `--auto-defrag` want.
+/// Applies `--auto-compact` and `--auto-defrag`.
 async fn tidy(session: &Session, client: &mut Client, run: &CheckRun, revision: i64) -> Result<(), Failure> {
     if run.auto_compact {
         emit(format!("Compacting with revision {revision}\n").as_bytes())?;
@@ -182,7 +182,7 @@ async fn tidy(session: &Session, client: &mut Client, run: &CheckRun, revision: 
 async fn datascale(session: &Session, run: &CheckRun, prefix: &str, places: &[Endpoint]) -> Result<(), Failure> {
     let (keys, clients) = measure(DATASCALE, &run.load)?;
     let mut stop = Stop::new()?;
-    // The memory is that of one member: its page, where metrics have a port of their own, is the first of those given.
+    // Measure one member: the first metrics URL, or else the first endpoint.
     let place = places.first().unwrap_or(&session.config.targets[0]).clone();
     let all = load::clients(session, clients, clients.min(CONNECTIONS)).await?;
     let mut client = all[0].clone();
@@ -208,7 +208,7 @@ async fn datascale(session: &Session, run: &CheckRun, prefix: &str, places: &[En
     emit(format!("PASS: Approximate system memory used : {used:.2} MB.\n").as_bytes())
 }
 
-/// In bytes.
+/// Returns the member's resident memory in bytes.
 async fn memory(session: &Session, place: &Endpoint, when: &str) -> Result<f64, Failure> {
     const NAME: &str = "process_resident_memory_bytes";
     let page = async { session.config.visitor(place)?.get(METRICS).await };

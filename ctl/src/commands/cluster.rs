@@ -1,4 +1,4 @@
-//! `cluster`: Conclave's own service for operators. Shown for people; whether a member may go is the exit code too.
+//! `cluster`: Conclave's admin commands. Output is for people; safety checks also set the exit code.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,7 @@ fn session(globals: &Globals) -> Result<Session, Failure> {
 /// How long to look for a leader: an election with etcd's timers takes a second or two.
 const ELECTION: Duration = Duration::from_secs(3);
 
-/// Only the leader knows how far the others are. Any endpoint will do to find it.
+/// Connects to the leader, found through any endpoint. Only it knows the followers' progress.
 async fn leader(session: &Session) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION;
     loop {

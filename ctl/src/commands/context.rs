@@ -12,9 +12,9 @@ use crate::{
     print::{Format, emit},
 };
 
-/// Flags of every command that a context keeps.
+/// Global flags that a context stores.
 const KEPT: [&str; 5] = ["endpoints", "cacert", "cert", "key", "user"];
-/// Flags that mean the command itself.
+/// Flags that apply to this command and are not stored.
 const OF_COMMAND: [&str; 4] = ["write-out", "hex", "debug", "context"];
 
 pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
@@ -89,14 +89,14 @@ fn show(file: &File, args: &[String], document: &DocumentMut, format: Format) ->
     Ok(table.iter().map(|(name, item)| format!("{name} = {}\n", item.to_string().trim())).collect())
 }
 
-/// What the line says; nothing takes a setting away.
+/// Settings from the command line. `None` removes a setting.
 type Settings = Vec<(&'static str, Option<Value>)>;
 
 fn setting(text: &str) -> Option<Value> {
     if text.is_empty() { None } else { Some(text.into()) }
 }
 
-/// Files are found from any folder.
+/// Makes a path independent of the working directory.
 fn absolute(path: &str) -> String {
     let absolute = std::path::absolute(Path::new(path)).ok().map(PathBuf::into_os_string);
     absolute.and_then(|path| path.into_string().ok()).unwrap_or_else(|| path.to_owned())

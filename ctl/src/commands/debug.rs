@@ -1,4 +1,4 @@
-//! `debug`: what lies in the data folder of a member that does not run.
+//! `debug`: inspects a stopped member's data directory.
 
 use std::path::Path;
 
@@ -120,7 +120,7 @@ fn skip_entry(stopped: &Stopped, index: LogIndex, term: Term) -> Result<(), Fail
 }
 
 fn with_state(stopped: &Stopped, run: impl FnOnce(&inspect::State) -> Result<(), Failure>) -> Result<(), Failure> {
-    // RocksDB writes notes of each opening, and they must not go into the folder.
+    // Keep RocksDB's info logs out of the data directory.
     let notes = std::env::temp_dir().join(format!("conclavectl-{}", std::process::id()));
     std::fs::create_dir_all(&notes).map_err(|error| failed(format!("{}: {error}", notes.display())))?;
     let result = stopped.state(&notes).map_err(failed).and_then(|state| run(&state));

@@ -12,7 +12,7 @@ use crate::{
     print::{duration, emit},
 };
 
-/// One member after the other: where it costs service, it costs that of one.
+/// Defragments members one at a time, so that at most one is affected.
 pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure> {
     let session = Session::new(globals)?;
     let mut failed = false;

@@ -12,7 +12,7 @@ use crate::{
     print::{Answer, quote},
 };
 
-/// Time to think again, as etcdctl gives it.
+/// Time to cancel a range delete, as in etcdctl.
 const PAUSE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(globals: &Globals, args: Del) -> Result<(), Failure> {
@@ -22,7 +22,7 @@ pub(super) async fn run(globals: &Globals, args: Del) -> Result<(), Failure> {
     session.print(&Answer::Del(response))
 }
 
-/// The request of a line, after etcdctl's checks in its order.
+/// Builds the request, validating arguments in etcdctl's order.
 pub(super) fn request(args: Del) -> Result<pb::DeleteRangeRequest, Failure> {
     if args.args.is_empty() || args.args.len() > 2 {
         return Err(Failure::bad_args("del command needs one argument as key and an optional argument as range_end"));

@@ -1,7 +1,7 @@
-//! `diff`: what changed between two revisions.
+//! `diff`: shows the changes between two revisions.
 //!
-//! Both are read without values, side by side in the order of their keys. A key whose last change is the same on both
-//! sides is the same; of the others the values are read, one key at a time.
+//! Merges keys-only listings of both revisions. Values are read, one key at a time, only where the modification
+//! revisions differ.
 
 use std::{mem, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     print::{Format, Paint, Palette, emit, humanize, shown},
 };
 
-/// For finding the shortest way between two values; then the way found so far is good enough.
+/// Time limit for finding a minimal diff, after which an approximation is used.
 const SEARCH: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
@@ -66,7 +66,7 @@ fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
     }
 }
 
-/// Puts the value into a key that was read without.
+/// Loads the value of a key from a keys-only listing.
 async fn read(client: &mut Client, revision: i64, kv: &mut Option<KeyValue>) -> Result<(), Failure> {
     let Some(kv) = kv else { return Ok(()) };
     let request = pb::RangeRequest { key: kv.key.clone(), revision, ..Default::default() };
@@ -100,7 +100,7 @@ impl<K: Keys> Sides<K> {
         Ok(Self { old, new, next_old, next_new })
     }
 
-    /// The next key that is not the same: as it was, and as it is.
+    /// Returns the old and new state of the next changed key.
     async fn next(&mut self) -> Result<Option<(Option<KeyValue>, Option<KeyValue>)>, Failure> {
         loop {
             let (is_old, is_new) = match (&self.next_old, &self.next_new) {
@@ -117,7 +117,7 @@ impl<K: Keys> Sides<K> {
     }
 }
 
-/// A key that is not the same; at least one of the two is there.
+/// A changed key. At least one side is present.
 struct Change {
     old: Option<KeyValue>,
     new: Option<KeyValue>,
@@ -174,7 +174,7 @@ impl Change {
             let sizes = [&old, &new].map(|value| humanize(value.len() as u64));
             return out + &format!("Values that are no text: {} before, {} after\n", sizes[0], sizes[1]);
         };
-        // Most values end without a newline; it is worth a word only if that changed.
+        // Most values have no final newline, so mention it only if that changed.
         let hint = !old.is_empty() && !new.is_empty() && old.ends_with(b"\n") != new.ends_with(b"\n");
         let diff = TextDiff::configure().timeout(SEARCH).diff_lines(old_text, new_text);
         for line in diff.unified_diff().missing_newline_hint(hint).to_string().lines() {
@@ -191,7 +191,7 @@ impl Change {
     }
 }
 
-/// What a terminal can show.
+/// Returns the value if it is printable text.
 fn text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value).ok().filter(|text| !text.contains(|c: char| c.is_control() && !"\n\t\r".contains(c)))
 }

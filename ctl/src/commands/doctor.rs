@@ -1,4 +1,4 @@
-//! `doctor`: all that is wrong with a cluster, each with its evidence, what follows from it, and what mends it.
+//! `doctor`: reports a cluster's problems, each with its evidence, consequence and remedy.
 
 use serde::Serialize;
 
@@ -21,13 +21,13 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     let looked = look(&session).await;
     let (mut picture, failure) = match looked {
         Ok(picture) => (picture, None),
-        // Who asks is not known there.
+        // Authentication failed.
         Err(failure) if failure.code == code::BAD_CONNECTION => return Err(failure),
-        // How the endpoints were named is all there is to look at.
+        // Only the endpoints themselves can be diagnosed.
         Err(failure) => (Picture::default(), Some(failure)),
     };
     look_closer(&session, globals, &places, &mut picture).await;
-    // A member that says no answers: it wants to know who asks.
+    // A member that rejects the request is reachable, but needs credentials.
     let answers = |asked: &Asked| asked.answer.as_ref().map_or_else(|why| why.starts_with("etcdserver: "), |_| true);
     if let Some(failure) = failure.filter(|_| picture.closer.asked.iter().any(answers)) {
         return Err(failure);
@@ -39,7 +39,7 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     if is_well(&findings) { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
 }
 
-/// Nothing needs a person now.
+/// Returns whether no finding requires action.
 fn is_well(findings: &[Finding]) -> bool {
     findings.iter().all(|finding| finding.weight == Weight::Note)
 }

@@ -1,4 +1,4 @@
-//! `edit`: a value in the editor of whoever asks, written back if nobody else changed it meanwhile.
+//! `edit`: opens a value in the user's editor, and writes it back unless the key has changed.
 
 use std::{
     fs,
@@ -55,7 +55,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         }
         let new =
             form.read(written).map_err(|why| Failure::new(code::ERROR, format!("this is no hexadecimal: {why}")))?;
-        // A new connection: the old one may not have lived as long as the editor.
+        // Reconnect: the old connection may have closed during editing.
         let response = put(&mut session.client(), key, old.as_ref(), new).await?;
         session.print(&Answer::Put(response))
     };
@@ -63,7 +63,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     if fs::read(file.path()).is_ok_and(|written| written == text) {
         return Err(failure);
     }
-    // What somebody wrote is not lost because it could not be stored.
+    // Keep the user's edits if they could not be stored.
     Err(failure.hint(match file.keep() {
         Ok((_, path)) => format!("What you wrote is in {}", path.display()),
         Err(error) => format!("What you wrote could not be kept: {error}"),
@@ -82,7 +82,7 @@ async fn put(
         target: CompareTarget::Mod.into(),
         key: key.clone(),
         range_end: Bytes::new(),
-        // That of a key which is not there is 0.
+        // An absent key has revision 0.
         target_union: Some(TargetUnion::ModRevision(old.map_or(0, |kv| kv.mod_revision))),
     };
     let put = pb::PutRequest { key: key.clone(), value, ignore_lease: old.is_some(), ..Default::default() };
@@ -100,10 +100,10 @@ async fn put(
         .hint("`conclavectl history` shows what it is now; edit it again."))
 }
 
-/// How a value stands in the file.
+/// How a value is represented in the file.
 #[derive(Clone, Copy, Debug)]
 enum Form {
-    /// Editors end the last line, which most values do not.
+    /// Editors add a final newline, which most values lack.
     Text {
         has_newline: bool,
     },
@@ -111,7 +111,7 @@ enum Form {
 }
 
 impl Form {
-    /// None: it cannot be shown so.
+    /// Returns `None` if the value cannot be represented in this form.
     fn write(self, value: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Text { has_newline } => {
@@ -148,7 +148,7 @@ impl Form {
     }
 }
 
-/// A file that only its owner may read, named so that editors know what is in it.
+/// Creates a private temporary file, named so that editors can detect its type.
 fn file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
     let last = String::from_utf8_lossy(key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()).into_owned();
     let is_plain = last.len() <= 64 && last.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
@@ -158,7 +158,7 @@ fn file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// Opens the file in the editor, and comes back when that is closed.
+/// Runs the editor and waits for it to exit.
 fn open(path: &Path) -> Result<(), Failure> {
     let said = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = said("VISUAL").or_else(|| said("EDITOR")).unwrap_or_else(|| "vi".to_owned());

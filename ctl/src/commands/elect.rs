@@ -63,7 +63,7 @@ async fn lead(session: &Session, held: &mut Held, name: OsString, proposal: OsSt
     held.hold(&kv, "elect: session expired").await
 }
 
-/// Shows who leads until it is stopped, over as many connections as that takes.
+/// Prints each leader until stopped, reconnecting as needed.
 async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
     let mut client = session.client();
     let request = LeaderRequest { name: bytes(name) };
@@ -100,7 +100,7 @@ async fn follow(
     while let Some(LeaderResponse { header, kv }) =
         seen.message().await.map_err(|status| Ended::Faulty(Fault::Status(status)))?
     {
-        // A new stream begins with who leads, which may have been shown.
+        // A new stream starts with the current leader, which may already have been printed.
         let now = kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
         if now != *last {
             *last = now;

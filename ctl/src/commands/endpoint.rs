@@ -40,12 +40,12 @@ pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endp
     urls.map(|url| Endpoint::parse(url)).collect::<Result<_, _>>().map_err(Failure::bad_args)
 }
 
-/// A client of one member alone.
+/// Returns a client for a single member.
 pub(super) fn alone(session: &Session, target: Endpoint) -> Client {
     Client::new(session.config.to(vec![target]))
 }
 
-/// All at once: whoever does not answer costs its time only once.
+/// Checks endpoints concurrently, so that timeouts do not add up.
 async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
     let tasks: Vec<_> =
         targets.into_iter().map(|target| tokio::task::spawn_local(one_health(alone(session, target)))).collect();
@@ -66,7 +66,7 @@ async fn one_health(mut client: Client) -> Health {
     let endpoint = client.endpoint().to_owned();
     let (deadline, begin) = (client.deadline(), Instant::now());
     let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-    // Any key will do: that it can be read says that a majority answers.
+    // A successful read of any key proves that there is a quorum.
     let read = ask!(client, by deadline, Repeat::Yes, KvClient.range, request);
     let took = duration(begin.elapsed());
     let error = match read {

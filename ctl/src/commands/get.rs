@@ -44,7 +44,7 @@ async fn whole(client: &mut Client, deadline: Deadline, request: pb::RangeReques
     ask!(client, by deadline, Repeat::Yes, KvClient.range, request)
 }
 
-/// The parts of the answer, put together; the last one carries header, count and whether there is more.
+/// Merges a streamed response. The last chunk carries the header, count and `more`.
 async fn streamed(
     client: &mut Client,
     deadline: Deadline,
@@ -63,7 +63,7 @@ async fn streamed(
     }
 }
 
-/// The request of a line, after etcdctl's checks in its order.
+/// Builds the request, validating arguments in etcdctl's order.
 pub(super) fn request(args: Get) -> Result<pb::RangeRequest, Failure> {
     let mut words = args.args.into_iter();
     let Some(key) = words.next() else {
@@ -117,7 +117,7 @@ fn sorting(order: &str, by: &str) -> Result<(SortOrder, SortTarget), Failure> {
                 .hint("--sort-by is CREATE, KEY, MODIFY, VALUE or VERSION."));
         }
     };
-    // Keys come in this order anyway; asked for it, a server would read all of them before it cuts at the limit.
+    // This is the default order. Requesting it explicitly makes a server read all keys before applying the limit.
     let sort_order =
         if target == SortTarget::Key && sort_order == SortOrder::Ascend { SortOrder::None } else { sort_order };
     Ok((sort_order, target))

@@ -1,7 +1,7 @@
-//! `history`: what a key was, as far back as the server knows.
+//! `history`: shows a key's past values, back to the last compaction.
 //!
-//! A revision of a key leads to the one before: that is what the key was one revision earlier. This ends where the key
-//! was made. What was before that, and the past of a key that is gone, come out of a watch that begins in the past.
+//! Reading one revision before each version gives the previous one, back to the key's creation. Earlier history, and
+//! that of a deleted key, comes from a watch that starts in the past.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -24,9 +24,9 @@ use crate::{
     print::{Format, Paint, Palette, emit, humanize, shown},
 };
 
-/// Between questions how far the watch of the past has come.
+/// Interval between watch progress requests.
 const ASK: Duration = Duration::from_millis(20);
-/// Bytes of a value that people are shown.
+/// Maximum bytes of a value in text output.
 const SHOWN: usize = 100;
 
 pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure> {
@@ -65,7 +65,7 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     Ok(())
 }
 
-/// What a key was from one revision on.
+/// One entry in a key's history.
 #[derive(Debug, PartialEq)]
 enum Was {
     Put(KeyValue),
@@ -108,7 +108,7 @@ impl Past {
         Ok((response.kvs.into_iter().next(), response.header.unwrap_or_default().revision))
     }
 
-    /// Shows the key from now back to when it was made.
+    /// Prints versions from the latest back to the key's creation.
     async fn since_it_was_made(&mut self, look: &Look) -> Result<Reached, Failure> {
         let (mut now, newest) = self.at(0).await?;
         let mut until = newest;
@@ -132,7 +132,7 @@ impl Past {
         Ok(Reached::Beginning { until })
     }
 
-    /// The last of what it was up to `until`, oldest first.
+    /// Collects the latest entries up to `until`, oldest first.
     async fn before(&mut self, until: i64, found: &mut VecDeque<Was>) -> Result<End, Failure> {
         let mut end = End::Whole;
         let mut from = 1;
@@ -141,7 +141,7 @@ impl Past {
             if compacted > until {
                 return Ok(end);
             }
-            // What it was at that revision is still known, though not as an event.
+            // The value at the compaction revision is still readable, but not as an event.
             let (oldest, _) = self.at(compacted).await?;
             found.clear();
             found.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(Was::Put));
@@ -154,7 +154,7 @@ impl Past {
         Ok(end)
     }
 
-    /// Follows the past. Up to which revision it is compacted, if `from` is not there any more.
+    /// Collects past events. Returns the compaction revision if `from` was compacted.
     async fn watched(&mut self, from: i64, until: i64, found: &mut VecDeque<Was>) -> Result<Option<i64>, Failure> {
         let silence = Fault::Deadline { refused: None };
         let (asking, mut answers) = self.watch(from).await?;
@@ -165,7 +165,7 @@ impl Past {
             let answer = tokio::select! {
                 answer = answers.message() => answer.map_err(Fault::Status)?,
                 _ = asks.tick() => {
-                    // One that is not sent is not missed.
+                    // If the queue is full, the next tick retries.
                     let ask = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                     let _ = asking.try_send(pb::WatchRequest { request_union: Some(ask) });
                     continue;
@@ -190,7 +190,7 @@ impl Past {
                 if kv.mod_revision > until {
                     return Ok(None);
                 }
-                // One more than is shown tells that there are more.
+                // Keep one extra entry to detect truncation.
                 if found.len() > self.left {
                     found.pop_front();
                 }

@@ -14,9 +14,9 @@ use crate::{
     print::{Answer, Format, emit},
 };
 
-/// A lease whose TTL is not known yet is taken to live so long, as etcd's own client does.
+/// TTL assumed until the first response, as in etcd's client.
 const FIRST_TTL: Duration = Duration::from_secs(5);
-/// Pause before a renewal goes to the next endpoint, as etcd's own client makes it.
+/// Delay before trying the next endpoint, as in etcd's client.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure> {
@@ -48,7 +48,7 @@ async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [text] = args else { return Err(Failure::bad_args("lease revoke command needs 1 argument")) };
     let id = id(text)?;
     let session = Session::new(globals)?;
-    // Revoked twice it is gone all the same, and the second answer says "not found": not repeated.
+    // Do not retry: a second revoke would fail with "not found".
     let response = ask!(session.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
         .map_err(|fault| {
             fault.failure(code::ERROR).within(code::ERROR, |text| format!("failed to revoke lease ({text})"))
@@ -94,7 +94,7 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
     Ok(())
 }
 
-/// Renews three times within each TTL, until the server says that the lease is gone or it must be.
+/// Renews three times per TTL, until the lease is reported gone or must have expired.
 async fn renew_until_gone(
     client: &mut Client,
     id: i64,
@@ -120,7 +120,7 @@ async fn renew_until_gone(
                     tokio::time::sleep((ttl / 3).max(PAUSE)).await;
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
-                // Anything but a lost connection or a leader that is being chosen is for good.
+                // Only connection, election and stale token errors are retried.
                 Err(fault) if !fault.is_unavailable() && !client.can_log_in_again(&fault.text()) => {
                     return Err(fault.failure(code::BAD_CONNECTION));
                 }
@@ -157,7 +157,7 @@ impl Renewals {
 
     async fn renew(&mut self, id: i64, deadline: Deadline) -> Result<pb::LeaseKeepAliveResponse, Fault> {
         let over = || Fault::Status(tonic::Status::unavailable("the stream of renewals ended"));
-        // An end of the stream shows where its answers come.
+        // A closed stream is reported on the response side.
         let _ = self.requests.send(pb::LeaseKeepAliveRequest { id }).await;
         let answer = deadline.limit(async {
             if let Responses::Opening(opening) = &mut self.responses {

@@ -35,7 +35,7 @@ fn write(command: &Command, folder: &Path, is_first: bool) -> io::Result<()> {
     command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write(below, folder, false))
 }
 
-/// Options that all commands have stand on the first page only.
+/// Renders one page. Global options appear only on the main page.
 fn page(command: &Command, is_first: bool) -> io::Result<Vec<u8>> {
     let examples = command.get_after_help().map(ToString::to_string);
     let command = command.clone().mut_args(|argument| {

@@ -48,7 +48,7 @@ fn urls(text: &str) -> Result<Vec<String>, Failure> {
     Ok(text.split(',').map(str::to_owned).collect())
 }
 
-/// etcd's own client looks at the URLs of a new member before it asks.
+/// Validates a peer URL locally, as etcd's client does.
 fn check(url: &str) -> Result<(), Failure> {
     let fail = |why: &str| Err(Failure::new(code::ERROR, format!("{why}: {url}")));
     let Some((scheme, rest)) = url.trim().split_once("://") else {
@@ -89,7 +89,7 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
     if session.printer.format != Format::Simple {
         return Ok(());
     }
-    // What the new member needs to be started with.
+    // Print the settings for starting the new member.
     let id = response.member.unwrap_or_default().id;
     let each = |member: &pb::Member| {
         let name = if member.id == id { name.clone() } else { member.name.clone() };

@@ -1,17 +1,15 @@
-//! What each command does: one file for each, from words of the line to a request, from an answer to what is shown.
+//! Implements the commands, one per file.
 //!
-//! It promises etcdctl's order: what is wrong with the arguments is said before anybody is asked, and what is wrong with
-//! the output form before a request goes out.
+//! [`run`] dispatches to a command, which builds its request, creates a [`Session`] (validating the global flags),
+//! sends and prints. As in etcdctl, invalid arguments and output formats are reported before any request is sent.
 //!
 //! *Invariants*
-//! - A command ends: by its answer, by `--command-timeout`, or, for those that follow something (`watch`,
-//!   `lease keep-alive`, `lock`, `elect`, `snapshot save`, `backup`), when that ends or nobody reads on.
-//! - Nothing is shown of an answer that did not come whole (`print`).
 //!
-//! *Life of a command*: [`run`] picks the file; it builds its request, then makes a [`Session`] (which checks the
-//! global flags), sends, and prints.
+//! - A command ends on its response or `--command-timeout`. Long-running ones (`watch`, `lease keep-alive`, `lock`,
+//!   `elect`, `snapshot save`, `backup`) end with their operation or when the output closes.
+//! - An incomplete response is never printed (`print`).
 //!
-//! *Not here*: flags (`cli`), retries (`client`), forms of output (`print`), how backups are kept (`backup`).
+//! Flags are in `cli`, retries in `client`, output formats in `print`, and backup storage in `backup`.
 
 mod words;
 
@@ -84,7 +82,7 @@ use crate::{
     print::{Answer, Format, Printer, emit},
 };
 
-/// The version of etcd's API that is spoken.
+/// The supported etcd API version.
 const API_VERSION: &str = "3.7";
 
 pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
@@ -166,7 +164,7 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What every command that asks somebody needs.
+/// The connection settings and printer of a command.
 struct Session {
     config: Config,
     printer: Printer,
@@ -174,11 +172,11 @@ struct Session {
 
 impl Session {
     /// # Errors
-    /// If the global flags make no sense.
+    /// Fails if the global flags are invalid.
     fn new(globals: &Globals) -> Result<Self, Failure> {
         let globals = &contexts::applied(globals)?;
         if globals.debug {
-            // Secrets stay where they are.
+            // Redact secrets.
             let hidden = |secret: &str| if secret.is_empty() { String::new() } else { "(given)".to_owned() };
             let shown = Globals {
                 user: hidden(&globals.user),
@@ -202,7 +200,7 @@ impl Session {
     }
 }
 
-/// Raises the limit on answers, which is far below etcd's own in generated clients.
+/// Creates a gRPC stub with a higher response limit; the default is far below etcd's.
 macro_rules! stub {
     ($service:ident, $channel:expr, $limit:expr) => {
         $service::new($channel).max_decoding_message_size($limit)
@@ -210,7 +208,7 @@ macro_rules! stub {
 }
 use stub;
 
-/// One request and its answer, on any of the client's endpoints, within the command's time or what is left of it.
+/// Sends a request to any of the client's endpoints, within the command timeout or the given deadline.
 macro_rules! ask {
     ($client:ident, by $deadline:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
         let limit = $client.config.max_recv;
@@ -232,7 +230,7 @@ fn bytes(word: OsString) -> Bytes {
     Bytes::from(word.into_vec())
 }
 
-/// What one key, or one key and a flag, means as a range.
+/// How a key argument expands to a range.
 #[derive(Clone, Copy)]
 enum Span {
     /// As it is.
@@ -242,7 +240,7 @@ enum Span {
 }
 
 impl Span {
-    /// etcdctl's checks of a key, an optional end and the two flags, in its order.
+    /// Validates the two range flags, as etcdctl does.
     fn of(prefix: bool, from_key: bool) -> Result<Self, Failure> {
         match (prefix, from_key) {
             (true, true) => {
@@ -255,7 +253,7 @@ impl Span {
     }
 
     /// # Errors
-    /// If there is an end beside a flag that says where the range ends.
+    /// Fails if `end` is combined with `--prefix` or `--from-key`.
     fn range(self, key: OsString, end: Option<OsString>) -> Result<(Bytes, Bytes), Failure> {
         let key = bytes(key);
         if end.is_some() && !matches!(self, Self::Given) {
@@ -273,7 +271,7 @@ impl Span {
     }
 }
 
-/// `--consistency`: whether this member may answer alone.
+/// Parses `--consistency`, returning true for serializable reads.
 fn serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "l" => Ok(false),

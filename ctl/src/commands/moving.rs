@@ -1,4 +1,4 @@
-//! `import` and `export`: from etcd's file to a data folder and back, with the same revisions.
+//! `import` and `export`: convert between an etcd snapshot and a data directory, preserving revisions.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
         return Err(Failure::new(code::ERROR, format!("{} is an archive of Conclave", file.display()))
             .hint("`conclavectl snapshot restore` takes it."));
     }
-    // Who was added and never came has no name.
+    // A member that never started has no name.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
     let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
     let all = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
@@ -33,7 +33,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     restore::make(globals, &work, Some(source))
 }
 
-/// This one's name, which may be left out where it is alone, and all of them.
+/// Returns this member's name, which is optional for a single member, and the member list.
 fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
     let pairs: Vec<_> = all.split(',').filter_map(|pair| pair.split_once('=')).collect();
     let alone = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));

@@ -18,7 +18,7 @@ use crate::{
 const KEYS: usize = 1_000;
 /// Keys of the first page with values: one may have more than a megabyte.
 const FIRST: usize = 16;
-/// What a page with values is meant to have.
+/// Target size of a page with values.
 const BYTES: usize = 1 << 20;
 
 pub(super) struct Pages {
@@ -29,7 +29,7 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// `revision`: 0 for that of the first page.
+    /// A `revision` of 0 uses the revision of the first page.
     pub(super) fn new(session: &Session, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
         let limit = if keys_only { KEYS } else { FIRST };
         let request =
@@ -37,7 +37,7 @@ impl Pages {
         Self { client: session.client(), request, page: Vec::new().into_iter(), is_last: false }
     }
 
-    /// Of all that was handed out; 0 before that.
+    /// Returns the revision being read, or 0 if not yet known.
     pub(super) fn revision(&self) -> i64 {
         self.request.revision
     }
@@ -68,8 +68,7 @@ impl Pages {
     }
 }
 
-/// How many keys to ask for after a page of so many with so many bytes. It grows by no more than double: what comes may
-/// be larger.
+/// Sizes the next page from the last one. It at most doubles, because later values may be larger.
 fn next_limit(keys: usize, bytes: usize) -> usize {
     let fitting = BYTES * keys / bytes.max(1);
     fitting.clamp(1, (keys * 2).clamp(1, KEYS))

@@ -22,7 +22,7 @@ pub(super) async fn run(globals: &Globals, args: Put) -> Result<(), Failure> {
     session.print(&Answer::Put(response))
 }
 
-/// The request of a line, after etcdctl's checks in its order.
+/// Builds the request, validating arguments in etcdctl's order.
 pub(super) fn request(args: Put) -> Result<pb::PutRequest, Failure> {
     let mut words = args.args.into_iter();
     let Some(key) = words.next() else { return Err(Failure::bad_args(USAGE)) };

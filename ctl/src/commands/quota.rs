@@ -1,4 +1,4 @@
-//! `quota`: what may lie below a prefix.
+//! `quota`: manages per-prefix limits.
 
 use conclave_proto::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
@@ -35,7 +35,7 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
         Quota::Remove { prefix } => (admin::Quota { prefix: bytes(prefix), ..Default::default() }, true),
     };
     let request = admin::SetQuotaRequest { quota: Some(quota), remove };
-    // Twice it is the same quota.
+    // Safe to retry.
     let answer = ask!(client, Repeat::Yes, AdminClient.set_quota, request)?;
     match answer.quota {
         Some(quota) => show(&[quota], is_json),

@@ -1,4 +1,4 @@
-//! `recover --new-cluster`: asks the members that the folder knows, and then does it.
+//! `recover --new-cluster`: checks the other known members, then recovers from this one.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     print::emit,
 };
 
-/// How long a port may take to answer: far more than a network needs, far less than a person waits.
+/// Timeout for probing another member.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {

@@ -21,7 +21,7 @@ pub(super) fn run(globals: &Globals, given: &cli::Restore) -> Result<(), Failure
     make(globals, &Restore { file: file.clone(), bare: given.skip_hash_check, ..work(&given.member)? }, None)
 }
 
-/// All but where the state comes from.
+/// Builds the restore options, except for the source.
 pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     if member.bump_revision == 0 && member.mark_compacted {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
@@ -38,7 +38,7 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     })
 }
 
-/// `--initial-cluster`, in which the member of this name has these URLs.
+/// Parses `--initial-cluster`, checking that member `name` has the URLs `own`.
 pub(super) fn initial(name: &str, all: &str, own: &str) -> Result<Vec<InitialMember>, Failure> {
     let all = config::initial_cluster(name, all, own).map_err(Failure::bad_args)?.into_iter();
     Ok(all
@@ -46,7 +46,7 @@ pub(super) fn initial(name: &str, all: &str, own: &str) -> Result<Vec<InitialMem
         .collect())
 }
 
-/// Reads all of a file. `bare`: it may lack the digest at its end.
+/// Verifies a whole file. With `bare`, it may lack the final digest.
 pub(super) fn check(file: &Path, bare: bool) -> Result<Source, Failure> {
     let mut progress = Progress::new();
     let checked = Source::check(file, bare, &mut |at, total| progress.show(at, total.saturating_sub(at)));
@@ -54,7 +54,7 @@ pub(super) fn check(file: &Path, bare: bool) -> Result<Source, Failure> {
     checked.map_err(|bad| failure(&bad.into()))
 }
 
-/// Makes the member's folder, of a file that may have been checked already.
+/// Creates the member's data directory. `checked` is the source, if already verified.
 pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -> Result<(), Failure> {
     let format = Format::parse(&globals.write_out)?;
     if !matches!(format, Format::Simple | Format::Json) {

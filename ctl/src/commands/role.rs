@@ -84,7 +84,7 @@ async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Resul
     let mut words = args.into_iter().map(bytes);
     let role = text(&words.next().unwrap_or_default());
     let words: Vec<Bytes> = words.collect();
-    // etcdctl names the key as it was given, also where it means all keys.
+    // etcdctl prints the key as given, even when it means all keys.
     let given = text(&words[0]);
     let (key, range_end) = range(words, span)?;
     let said = match &range_end[..] {
@@ -102,7 +102,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A key, an end, and the flags that say it instead, in etcdctl's order of complaints.
+/// Builds a range from the key, end and flags, validating in etcdctl's order.
 fn range(words: Vec<Bytes>, span: RoleSpan) -> Result<(Bytes, Bytes), Failure> {
     let mut words = words.into_iter();
     let (key, end) = (words.next().unwrap_or_default(), words.next());

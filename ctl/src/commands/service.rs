@@ -85,7 +85,7 @@ fn itself(registration: &Registration) -> Found {
     Found { id: record.address.clone(), record }
 }
 
-/// What is no instance is said, and passed over as callers do.
+/// Returns the instances. Invalid records are skipped, as clients do, with a warning.
 fn instances(service: &Discovery) -> BTreeMap<String, Found> {
     let (found, rejected) = service.instances();
     rejected.iter().for_each(warn);

@@ -27,11 +27,11 @@ use crate::{
 
 /// The size of the digest at a file's end.
 const DIGEST: usize = 32;
-/// What is in front of it is a multiple of this.
+/// The data before the digest is a multiple of this size.
 const ALIGNMENT: u64 = 512;
-/// Bytes that wait for a sync at most: members may write to the same disk, and theirs wait for it.
+/// Maximum unsynced bytes, so that members on the same disk do not stall on a large sync.
 const SYNC_BYTES: usize = 1 << 20;
-/// Bytes a second below which the core is not offered to others any more: a little less than a member with clients sends.
+/// Rate in bytes per second below which the download stops yielding the CPU: slightly less than a busy member sends.
 const LEAST_RATE: u32 = 20_000_000;
 
 pub(super) async fn run(globals: &Globals, command: Snapshot) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ fn failed(text: String) -> Failure {
     Failure::new(code::INTERRUPTED, text)
 }
 
-/// `FILE.part`, which gets its name once it is whole and on disk, and goes otherwise.
+/// `FILE.part`, renamed once complete and synced, and deleted otherwise.
 pub(super) struct Part<'p> {
     pub(super) file: File,
     part: PathBuf,
@@ -72,7 +72,7 @@ impl<'p> Part<'p> {
         file.sync_all().map_err(|error| failed(format!("could not fsync snapshot: {error}")))?;
         fs::rename(part, path)
             .map_err(|error| failed(format!("could not rename {} to {} ({error})", part.display(), path.display())))?;
-        // A name that a power loss forgets is no backup.
+        // Sync the directory, so that the rename survives a power loss.
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
         synced.map_err(|error| failed(format!("could not fsync {}: {error}", folder.display())))
@@ -94,7 +94,7 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
             .hint("Name one member with --endpoints; a follower spares the leader the work."));
     }
     let mut part = Part::begin(path)?;
-    // It is often run beside a member, and its digest keeps a core busy.
+    // Yield the CPU: this often runs next to a member, and hashing uses a full core.
     give_way();
     let version = fetch(&session, archive, &mut part.file).await?;
     part.finish()?;
@@ -108,7 +108,7 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
 /// Returns the server's version.
 async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<String, Failure> {
     let mut client = session.client();
-    // The first answer is bound by the command's time, what follows by nothing: a snapshot takes as long as it takes.
+    // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;
     let parts = if archive {
@@ -118,7 +118,7 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
     };
     let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
     let mut written = Written::new(file);
-    // The member does the resting.
+    // The member throttles the stream.
     let mut pace = Pace::new(0.0).at_least(LEAST_RATE, TURN_BYTES);
     let mut version = String::new();
     let mut progress = Progress::new();
@@ -143,7 +143,7 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
     Ok(version)
 }
 
-/// Writes all but holds back the last bytes, which are the digest of those in front.
+/// Writes a snapshot, hashing everything but the trailing digest.
 struct Written<'a> {
     file: &'a mut File,
     digest: Context,

@@ -1,6 +1,6 @@
-//! `tree`: keys by the parts of their names.
+//! `tree`: shows keys as a hierarchy.
 //!
-//! Keys come in order, so all that belong to a branch come in a row, and only the branches that are shown are kept.
+//! Keys arrive sorted, so each branch's keys are contiguous, and only displayed branches are kept in memory.
 
 use std::ffi::OsString;
 
@@ -14,7 +14,7 @@ use crate::{
     print::{Format, Paint, Palette, emit, humanize, shown},
 };
 
-/// Nobody reads deeper trees, and a key may have a million parts.
+/// Bounds the depth, because a key can have a million components.
 const MAX_DEPTH: usize = 64;
 
 pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
@@ -54,16 +54,16 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A part of names and all that begins with it.
+/// A key component and everything under it.
 #[derive(Debug, Default)]
 struct Branch {
     /// With the separator at its end, if something follows.
     name: Vec<u8>,
     keys: u64,
-    /// Of their values.
+    /// Total size of the values.
     bytes: u64,
     branches: Vec<Branch>,
-    /// Keys that have no line, because there were enough.
+    /// Keys omitted because of the line limit.
     unlisted: u64,
     is_key: bool,
 }
@@ -80,7 +80,7 @@ impl Grown {
         Self { root: Branch::default(), depth, lines_left: limit, is_cut: false }
     }
 
-    /// Adds the next key, of which `path` is what follows the common beginning.
+    /// Adds the next key. `path` excludes the common prefix.
     fn add(&mut self, path: &[u8], separator: &[u8], bytes: u64) {
         let mut at = &mut self.root;
         at.keys += 1;

@@ -49,7 +49,7 @@ fn list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>)
     loop {
         let mut line = Vec::new();
         let read = input.read_until(b'\n', &mut line);
-        // A list that just stops may be half of one.
+        // An unterminated list may be truncated.
         if read.is_err() || !line.ends_with(b"\n") {
             return Err(invalid("EOF").hint("Each of the three lists ends with an empty line, the last one too."));
         }
@@ -122,7 +122,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Failure> {
 
 type Operands = (Vec<u8>, Vec<u8>, Vec<u8>);
 
-/// Key, operator and value behind the bracket; what was found of them, if not all.
+/// Parses the key, operator and value after the parenthesis. On error, returns the parts parsed so far.
 fn operands(text: &[u8]) -> Result<Operands, [Vec<u8>; 3]> {
     let mut found = [Vec::new(), Vec::new(), Vec::new()];
     let Some((key, length)) = words::quoted(text.trim_ascii_start()) else { return Err(found) };

@@ -102,7 +102,7 @@ fn password(name: &str, interactive: bool) -> Result<String, Failure> {
         ask_password(prompt).map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
     };
     if !interactive {
-        // A word of the standard input; nothing there is no password.
+        // Use the first word of standard input, or an empty password.
         let line = ask_password("").unwrap_or_default();
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }

@@ -1,4 +1,4 @@
-//! `watch`: what to follow, from the line, the environment, or the standard input.
+//! `watch`: reads watch requests from the arguments, the environment or standard input.
 
 use std::{
     ffi::OsString,
@@ -20,7 +20,7 @@ use crate::{
     print::quote,
 };
 
-/// Lines that were read and not yet looked at; a person types fewer, and a script waits.
+/// Capacity of the input queue. A script blocks when it is full.
 const LINES: usize = 16;
 
 pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// What stands in for the arguments.
+/// Environment variables that replace the arguments.
 struct Environment {
     key: Option<OsString>,
     end: Option<OsString>,
@@ -63,7 +63,7 @@ impl Environment {
     }
 }
 
-/// The watch of a line, after etcdctl's checks.
+/// Builds the watch options, validating as etcdctl does.
 fn wish(args: Watch, environment: &Environment, separator: bool) -> Result<Wish, &'static str> {
     if separator && args.exec.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
@@ -93,7 +93,7 @@ fn wish(args: Watch, environment: &Environment, separator: bool) -> Result<Wish,
     })
 }
 
-/// Reads lines until there are no more, which ends the program as etcdctl ends then.
+/// Reads commands until EOF, which ends the program, as in etcdctl.
 fn read_orders(environment: &Environment, orders: &mpsc::Sender<Order>) {
     let mut input = io::stdin().lock();
     loop {
@@ -116,7 +116,7 @@ fn read_orders(environment: &Environment, orders: &mpsc::Sender<Order>) {
     }
 }
 
-/// What a line asks for; nothing if it was only complained about.
+/// Parses a command. Returns `None` after printing a warning for an invalid one.
 fn order(line: &[u8], environment: &Environment) -> Result<Option<Order>, Failure> {
     let text = String::from_utf8_lossy(line).into_owned();
     let words = words::split(line)?;

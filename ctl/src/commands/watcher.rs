@@ -1,4 +1,4 @@
-//! Watches over a stream that may end: each goes on behind the last revision that was shown.
+//! Runs watches across reconnects, resuming each after its last printed revision.
 
 use std::{
     collections::VecDeque,
@@ -24,12 +24,12 @@ use crate::{
     print::{Answer, Watched, emit, quote, warn},
 };
 
-/// Requests under way on a stream: the watches that are begun one by one, and questions for progress.
+/// Capacity of a stream's queue of create and progress requests.
 const REQUESTS: usize = 16;
 /// The watch id that means all watches of the stream.
 const ALL: i64 = -1;
 
-/// What to follow, and what to run for each event.
+/// A watch's options, and the command to run for each event.
 pub(super) struct Wish {
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
@@ -41,12 +41,12 @@ pub(super) struct Wish {
 
 pub(super) enum Order {
     Watch(Box<Wish>),
-    /// Have the server say how far it is.
+    /// Request a progress notification.
     Progress,
     End(Failure),
 }
 
-/// Follows until no watch is left and none can come.
+/// Runs until all watches have ended and no more can be requested.
 pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>) -> Result<(), Failure> {
     let mut following =
         Following { session, client: session.client(), watches: Vec::new(), stream: None, backoff: Backoff::default() };
@@ -90,16 +90,16 @@ struct Following<'a> {
 
 struct Watch {
     wish: Wish,
-    /// Where it goes on; 0 while nothing is known.
+    /// The revision to resume from, or 0 if unknown.
     next: i64,
-    /// Under which it goes on this stream.
+    /// The watch ID on the current stream.
     id: Option<i64>,
 }
 
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
-    /// Watches to be begun on it, by their place; the server has been asked for the first.
+    /// Indices of watches awaiting creation. The first has been requested.
     waiting: VecDeque<usize>,
 }
 
@@ -118,13 +118,13 @@ impl Watch {
 }
 
 impl Following<'_> {
-    /// Opens a stream and begins all watches on it, where they stand.
+    /// Opens a stream and resumes all watches on it.
     async fn open(&mut self) -> Result<(), Failure> {
         loop {
             self.watches.iter_mut().for_each(|watch| watch.id = None);
             let channel = self.client.connected(Deadline::NEVER).await.map_err(|f| f.failure(code::BAD_CONNECTION))?;
             let (requests, queue) = mpsc::channel(REQUESTS);
-            // A server may answer only once it was asked for something.
+            // A server may not respond before the first request.
             requests.send(self.watches[0].request()).await.expect("the queue is new");
             let mut request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
             request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -152,7 +152,7 @@ impl Following<'_> {
         let Some(stream) = &mut self.stream else { return };
         stream.waiting.push_back(place);
         if stream.waiting.len() == 1 {
-            // A stream that has ended says so where its answers come.
+            // A closed stream is reported on the response side.
             let _ = stream.requests.send(self.watches[place].request()).await;
         }
     }
@@ -175,7 +175,7 @@ impl Following<'_> {
         let concerned: Vec<usize> = (0..self.watches.len())
             .filter(|place| response.watch_id == ALL || self.watches[*place].id == Some(response.watch_id))
             .collect();
-        // Behind a cancellation places move: one watch at a time, the last one first.
+        // Iterate in reverse, because a cancellation shifts later indices.
         for place in concerned.into_iter().rev() {
             let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
             let progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
@@ -204,7 +204,7 @@ impl Following<'_> {
         Ok(())
     }
 
-    /// The answer to the first watch that waits.
+    /// Handles the create response for the first pending watch.
     async fn created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         let Some(place) = stream.waiting.pop_front() else { return Ok(()) };
@@ -218,13 +218,13 @@ impl Following<'_> {
         let watch = &mut self.watches[place];
         watch.id = Some(response.watch_id);
         if watch.next == 0 {
-            // What comes next begins behind the revision at which it was begun, on any stream.
+            // Pin the start revision, so that a reconnect resumes from it.
             watch.next = response.header.unwrap_or_default().revision + 1;
         }
         Ok(())
     }
 
-    /// A watch is over, and only that one.
+    /// Removes one cancelled watch.
     fn ended(&mut self, place: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
         eprintln!("watch was canceled ({reason})");
         self.watches.remove(place);
@@ -234,7 +234,7 @@ impl Following<'_> {
         self.session.print(&Answer::Watch(watched.clone()))
     }
 
-    /// The stream is over: all watches are, or they go on on another one.
+    /// Handles a broken stream: reconnects, or cancels all watches.
     async fn broken(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
@@ -251,7 +251,7 @@ impl Following<'_> {
     }
 }
 
-/// Why the server ended a watch, as etcd's own client says it.
+/// Returns the cancellation reason in the wording of etcd's client.
 fn reason(response: &pb::WatchResponse) -> String {
     if response.compact_revision != 0 {
         "etcdserver: mvcc: required revision has been compacted".to_owned()
@@ -270,14 +270,14 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
     let kv = event.kv.clone().unwrap_or_default();
     let kind = if event.r#type == mvccpb::event::EventType::Delete as i32 { "DELETE" } else { "PUT" };
     let mut run = Command::new(program);
-    // Orders may come by the standard input, and are not the command's.
+    // Standard input may carry interactive commands, which the child must not consume.
     run.args(args)
         .stdin(Stdio::null())
         .env("ETCD_WATCH_REVISION", revision.to_string())
         .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
         .env("ETCD_WATCH_KEY", quote(&kv.key))
         .env("ETCD_WATCH_VALUE", quote(&kv.value));
-    // The connection must be looked after meanwhile.
+    // Use a blocking thread, so that the connection is still driven.
     let ended = tokio::task::spawn_blocking(move || run.status()).await.expect("it does not panic and is not aborted");
     let why = match ended {
         Ok(status) if status.success() => return Ok(()),

@@ -1,12 +1,11 @@
-//! Lines of the standard input, cut into words: as they stand, in double quotes with Go's escapes, or in single quotes
-//! without any.
+//! Splits input lines into words: bare, double-quoted with Go escapes, or single-quoted without escapes.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 use crate::failure::{Failure, code};
 
 /// # Errors
-/// If an escape in double quotes is none.
+/// Fails on an invalid escape in double quotes.
 pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -21,7 +20,7 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
             }
         };
         let Some((length, word)) = word else {
-            // A blank, or a quote that nothing closes, which is as good as none.
+            // Skip whitespace and unmatched quotes.
             rest = &rest[1..];
             continue;
         };

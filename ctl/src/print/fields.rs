@@ -1,4 +1,4 @@
-//! One field on a line, by name.
+//! The `fields` output format: one named field per line.
 
 use std::fmt::Display;
 
@@ -9,7 +9,7 @@ use super::{
     simple::{alarm_name, event_type},
 };
 
-/// False: etcdctl has no such form of this answer.
+/// Returns false if etcdctl does not support this format for the response.
 pub(super) fn write(hex: bool, answer: &Answer, out: &mut Vec<u8>) -> bool {
     let mut lines = Lines { hex, out };
     match answer {
@@ -106,7 +106,7 @@ impl Lines<'_> {
         let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
-        // Answers about members have none.
+        // Membership responses have no revision.
         if header.revision > 0 {
             self.field("Revision", header.revision);
         }

@@ -1,4 +1,4 @@
-//! What Go's `fmt`, `strconv` and `time` make of values.
+//! Formats values like Go's `fmt`, `strconv` and `time`.
 
 use std::{fmt::Write, time::Duration};
 
@@ -31,7 +31,7 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     out
 }
 
-/// Keys and values between other words: as they are, or quoted where that would not show what they are.
+/// Formats a key or value inline, quoting it if it is empty or needs escapes.
 pub(crate) fn shown(bytes: &[u8], hex: bool) -> String {
     if hex {
         return bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
@@ -67,7 +67,7 @@ pub(crate) fn escaped_json(json: &str) -> String {
     out
 }
 
-/// Go's `unicode.IsPrint`. Rust knows the same of a character that is not the first of a string.
+/// Go's `unicode.IsPrint`. Rust's `escape_debug` agrees, except on a string's first character.
 fn printable(c: char) -> bool {
     let mut text = String::from("a");
     text.push(c);

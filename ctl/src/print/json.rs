@@ -19,13 +19,13 @@ pub(super) enum Json {
 pub(super) struct Object(Vec<(&'static str, Json)>);
 
 impl Object {
-    /// A field that is always there.
+    /// Adds a field unconditionally.
     pub(super) fn with(mut self, name: &'static str, value: Json) -> Self {
         self.0.push((name, value));
         self
     }
 
-    /// Nothing if it is zero.
+    /// Omitted if zero.
     pub(super) fn number(self, name: &'static str, value: impl Into<i128>) -> Self {
         match value.into() {
             0 => self,
@@ -33,28 +33,28 @@ impl Object {
         }
     }
 
-    /// Nothing if it is empty.
+    /// Omitted if empty.
     pub(super) fn text(self, name: &'static str, value: &str) -> Self {
         if value.is_empty() { self } else { self.with(name, Json::Text(value.to_owned())) }
     }
 
-    /// Nothing if there are none.
+    /// Omitted if empty.
     pub(super) fn bytes(self, name: &'static str, value: &[u8]) -> Self {
         if value.is_empty() { self } else { self.with(name, Json::bytes(value)) }
     }
 
-    /// Nothing if it is false.
+    /// Omitted if false.
     pub(super) fn flag(self, name: &'static str, value: bool) -> Self {
         if value { self.with(name, Json::Bool(true)) } else { self }
     }
 
-    /// Nothing if it is empty.
+    /// Omitted if empty.
     pub(super) fn list(self, name: &'static str, values: impl IntoIterator<Item = Json>) -> Self {
         let values: Vec<_> = values.into_iter().collect();
         if values.is_empty() { self } else { self.with(name, Json::List(values)) }
     }
 
-    /// Nothing if there is none.
+    /// Omitted if `None`.
     pub(super) fn maybe(self, name: &'static str, value: Option<Object>) -> Self {
         match value {
             Some(value) => self.with(name, Json::Object(value)),
@@ -62,7 +62,7 @@ impl Object {
         }
     }
 
-    /// The fields of another one, in place.
+    /// Inlines another object's fields.
     pub(super) fn embed(mut self, other: Object) -> Self {
         self.0.extend(other.0);
         self
@@ -79,7 +79,7 @@ impl Json {
     }
 }
 
-/// One line.
+/// Writes the value as one line.
 pub(super) fn write(value: &Json, out: &mut Vec<u8>) {
     let mut text = String::new();
     put(value, &mut text);

@@ -1,5 +1,5 @@
-//! Answers as JSON, with the names that Go's structs carry: those of the messages for most, those of etcd's client for
-//! leases and watches.
+//! Converts responses to JSON with Go's field names: from etcd's client for leases and watches, and from the protobuf
+//! messages otherwise.
 
 use conclave_proto::{etcdserverpb as pb, mvccpb};
 
@@ -66,7 +66,7 @@ pub(super) fn json(hex: bool, answer: &Answer) -> Json {
     })
 }
 
-/// A slice that nothing was ever added to is null in Go.
+/// Go encodes a nil slice as null.
 fn nullable(values: Vec<Json>) -> Json {
     if values.is_empty() { Json::Null } else { Json::List(values) }
 }
@@ -83,7 +83,7 @@ fn header_fields(header: &pb::ResponseHeader) -> Object {
         .number("raft_term", header.raft_term)
 }
 
-/// The header's fields among those of the answer.
+/// Inlines the header's fields into the response.
 fn embedded(header: &Option<pb::ResponseHeader>) -> Object {
     Object::default().embed(header.as_ref().map(header_fields).unwrap_or_default())
 }

@@ -1,13 +1,14 @@
-//! Answers, in the five forms that etcdctl has.
+//! Prints responses in etcdctl's five output formats.
 //!
-//! It promises the same bytes as etcdctl 3.7.1 for the same answer, in every form that etcdctl has for it; where etcdctl
-//! has none, the same refusal. `docs/conclavectl.md` holds the comparison, which a test repeats.
+//! Output is byte-identical to etcdctl 3.7.1, and unsupported formats fail with the same error. A test checks the
+//! comparison in `docs/conclavectl.md`.
 //!
 //! *Invariants*
-//! - Every answer is one variant of [`Answer`], so each form says what it does with each of them.
-//! - Nothing is shown in part: an answer becomes bytes first, then is written at once.
 //!
-//! *Not here*: errors (`failure`), the one-screen status (`commands::status`), which is no form of etcdctl's.
+//! - Every response is a variant of [`Answer`], so each format must handle it.
+//! - A response is fully formatted before it is written, so output is never partial.
+//!
+//! Errors are printed by `failure`, and the cluster summary by `commands::status`.
 
 mod go;
 mod json;
@@ -40,7 +41,7 @@ pub(crate) fn warn(text: impl std::fmt::Display) {
     let _ = writeln!(io::stderr(), "Warning: {}", escaped(&text.to_string()));
 }
 
-/// What may be shown.
+/// A printable response.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
     Get(pb::RangeResponse),
@@ -85,12 +86,12 @@ pub(crate) struct Health {
     pub(crate) error: String,
 }
 
-/// A form, and what it shows of keys and ids.
+/// An output format and its options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Printer {
     pub(crate) format: Format,
     pub(crate) hex: bool,
-    /// Of keys and values only the values; for simple.
+    /// Omits keys in the simple format.
     pub(crate) values_only: bool,
 }
 
@@ -118,7 +119,7 @@ impl Format {
         })
     }
 
-    /// For what prints nothing in this format.
+    /// Returns the error for a command that does not support this format.
     pub(crate) fn not_supported(self) -> Failure {
         Failure::new(code::BAD_FEATURE, format!("{} not supported as output format", self.name()))
     }
@@ -140,7 +141,7 @@ impl Printer {
     }
 
     /// # Errors
-    /// If the form has no way to show it, or nobody reads it.
+    /// Fails if the format does not support the response, or the output is closed.
     pub(crate) fn print(self, answer: &Answer) -> Result<(), Failure> {
         let mut out = Vec::new();
         let shown = match self.format {
@@ -163,7 +164,7 @@ impl Printer {
     }
 }
 
-/// Writes to the standard output, now.
+/// Writes to standard output and flushes.
 pub(crate) fn emit(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
@@ -171,7 +172,7 @@ pub(crate) fn emit(bytes: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The message as it came. Of answers about leases etcdctl writes the header alone, so that is what its readers expect.
+/// Writes the raw message. For lease responses, writes only the header, as etcdctl does.
 fn protobuf(answer: &Answer, out: &mut Vec<u8>) -> bool {
     let header = |header: &Option<pb::ResponseHeader>| header.unwrap_or_default().encode_to_vec();
     let bytes = match answer {

@@ -1,4 +1,4 @@
-//! Colour: for people at a terminal, unless NO_COLOR says that they want none.
+//! Terminal colours, disabled by NO_COLOR.
 
 use std::{ffi::OsString, io::IsTerminal};
 
@@ -11,7 +11,7 @@ pub(crate) enum Paint {
     Faint = 2,
 }
 
-/// What colours there are on the standard output.
+/// The colour support of standard output.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Palette {
     has_colours: bool,
@@ -33,7 +33,7 @@ impl Palette {
     }
 }
 
-/// As <https://no-color.org> has it: any value but an empty one counts.
+/// Per <https://no-color.org>, any non-empty value disables colour.
 fn wanted(no_color: Option<OsString>, term: Option<OsString>) -> bool {
     no_color.is_none_or(|value| value.is_empty()) && term.is_none_or(|term| term != "dumb")
 }

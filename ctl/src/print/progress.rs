@@ -1,4 +1,4 @@
-//! How far something is that takes long: for people who watch, and nothing where nobody does.
+//! A progress indicator, shown only on a terminal.
 
 use std::{
     io::IsTerminal,
@@ -7,7 +7,7 @@ use std::{
 
 use super::humanize;
 
-/// How often a person is shown how far it is.
+/// Minimum interval between updates.
 const EACH: Duration = Duration::from_millis(200);
 
 pub(crate) struct Progress {

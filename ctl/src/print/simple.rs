@@ -1,4 +1,4 @@
-//! One thing on a line, for people and shells.
+//! The `simple` output format: one item per line.
 
 use std::fmt::Write as _;
 
@@ -112,7 +112,7 @@ fn alarm_text(alarm: &pb::AlarmMember) -> String {
     parts.join(" ")
 }
 
-/// Answers that say what happened.
+/// Formats a response as a confirmation message.
 fn sentence(answer: &Answer) -> String {
     let cluster = |header: &Option<pb::ResponseHeader>| format!("{:16x}", header.unwrap_or_default().cluster_id);
     match answer {

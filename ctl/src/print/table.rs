@@ -2,7 +2,7 @@
 
 use super::{Answer, escaped, hash_rows, member_rows, status_rows};
 
-/// False: etcdctl has no such form of this answer.
+/// Returns false if etcdctl does not support this format for the response.
 pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
     let (header, rows): (&[&str], _) = match answer {
         Answer::MemberList(response) => {
@@ -42,7 +42,7 @@ pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// A table with a head in the middle of its columns and cells at their right.
+/// Draws a table with centred headers and right-aligned cells.
 pub(crate) fn draw(header: &[&str], rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect()).collect();
     let width = |text: &str| text.chars().count();

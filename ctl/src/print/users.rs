@@ -1,4 +1,4 @@
-//! Answers about users and roles, in all forms.
+//! Formats user and role responses.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ use super::{json::Json, json::Object, quote};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Users {
-    /// What was changed, in a sentence; of the answer only the header matters.
+    /// A change's response header and confirmation message.
     Changed(Option<pb::ResponseHeader>, String),
     User(String, pb::AuthUserGetResponse),
     All(pb::AuthUserListResponse),
@@ -34,7 +34,7 @@ impl Users {
         }
     }
 
-    /// Lines, each with its end.
+    /// Returns newline-terminated lines.
     pub(super) fn simple(&self) -> String {
         let lines = |names: &[String]| names.iter().map(|name| format!("{name}\n")).collect();
         match self {
@@ -52,14 +52,14 @@ impl Users {
         }
     }
 
-    /// What follows the header. None: etcdctl has no such form of this answer.
+    /// Returns the fields after the header, or `None` if etcdctl does not support this format for the response.
     pub(super) fn fields(&self) -> Option<String> {
         match self {
             Self::Changed(..) => Some(String::new()),
             Self::Role(_, response) => Some(response.perm.iter().fold(String::new(), |mut text, permission| {
                 let (key, end) = (quote(&permission.key), quote(&permission.range_end));
                 let kind = permission.perm_type().as_str_name();
-                // Two spaces: this line is printed by other means than its neighbours.
+                // etcdctl prints two spaces on the `PermType` line.
                 let _ = write!(text, "\"PermType\" :  {kind}\n\"Key\" : {key}\n\"RangeEnd\" : {end}\n");
                 text
             })),
@@ -71,7 +71,7 @@ impl Users {
         }
     }
 
-    /// What follows the header.
+    /// Adds the fields after the header.
     pub(super) fn json(&self, object: Object) -> Object {
         let texts = |names: &[String]| names.iter().cloned().map(Json::Text).collect::<Vec<_>>();
         match self {
@@ -95,7 +95,7 @@ impl Users {
 
     pub(super) fn protobuf(&self) -> Vec<u8> {
         match self {
-            // All answers to changes have the same shape.
+            // All change responses have the same encoding.
             Self::Changed(header, _) => pb::AuthEnableResponse { header: *header }.encode_to_vec(),
             Self::User(_, response) => response.encode_to_vec(),
             Self::All(response) => response.encode_to_vec(),

@@ -1,4 +1,4 @@
-//! What each client of a bench asks for, again and again.
+//! The requests that benchmark clients repeat.
 
 use std::{
     cell::{Cell, RefCell},
@@ -57,7 +57,7 @@ impl Kind {
     }
 }
 
-/// What all clients know.
+/// State shared by all clients.
 pub(super) struct Shared {
     pub(super) prefix: String,
     keys: u64,
@@ -70,7 +70,7 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(args: &Bench, serializable: bool) -> Rc<Self> {
-        // Chance, so that no two are equal: what does not compress costs what real values cost.
+        // Random bytes, so that compression does not understate the cost.
         let value = (0..args.value_size).map(|_| rand::random()).collect::<Vec<u8>>().into();
         let prefix = format!("/conclavectl-bench/{:016x}/", rand::random::<u64>());
         let Bench { keys, key_size, .. } = *args;
@@ -85,7 +85,7 @@ impl Shared {
         self.key(rand::random_range(0..self.keys))
     }
 
-    /// The revision that it made.
+    /// Writes a key and returns the revision.
     async fn put(&self, client: &mut Client, key: Bytes) -> Result<i64, Fault> {
         let request = pb::PutRequest { key, value: self.value.clone(), ..Default::default() };
         let answer = ask!(*client, Repeat::No, KvClient.put, request)?;
@@ -126,7 +126,7 @@ enum What {
     Put,
     Get,
     Txn,
-    /// A key of its own, and the events of it that came.
+    /// The client's own key, and its received events.
     Watch(Bytes, Box<(Traffic, Tally)>),
     Lease,
     /// The lease that holds its locks.
@@ -134,7 +134,7 @@ enum What {
 }
 
 impl Asker {
-    /// The leases that they need are added to `leases`, also if not all of them can be had.
+    /// Creates the clients. Granted leases are added to `leases` even on failure.
     pub(super) async fn all(
         clients: Vec<Client>,
         kind: Kind,
@@ -173,7 +173,7 @@ async fn revoke(client: &mut Client, id: i64) -> Result<(), Fault> {
     ask!(*client, Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id }).map(drop)
 }
 
-/// All of them are tried; the first failure is told.
+/// Tries to revoke every lease, and returns the first error.
 pub(super) async fn end_leases(client: &mut Client, leases: Vec<i64>) -> Result<(), Failure> {
     let mut ended = Ok(());
     for lease in leases {
@@ -223,7 +223,7 @@ impl Worker for Asker {
     }
 }
 
-/// Writes a key if nobody did since it was seen last, else reads it: how programs change what others change too.
+/// Compare-and-swap: writes a key if it is unchanged since last seen, and reads it otherwise.
 async fn txn(client: &mut Client, shared: &Shared) -> Result<(), Fault> {
     let key = shared.any_key();
     let seen = shared.seen.borrow().get(&key).copied().unwrap_or_default();

@@ -89,7 +89,7 @@ struct Report<'a> {
     what: &'a str,
     clients: usize,
     connections: usize,
-    /// Requests a second that were wanted; nothing if as many as were answered.
+    /// Target requests per second, or `None` if unlimited.
     rate: Option<f64>,
     /// How long it took.
     seconds: f64,

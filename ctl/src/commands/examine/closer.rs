@@ -1,4 +1,4 @@
-//! What members do not say of themselves: their pages, the endpoints as the caller named them, what is stored.
+//! Deep inspection: metrics, the user's endpoints and stored data.
 
 use std::time::{Duration, Instant};
 
@@ -14,20 +14,20 @@ use crate::{
 
 /// How long changes are followed.
 const FOLLOWED: Duration = Duration::from_secs(2);
-/// Of the store so much is read to find large values, whichever comes first.
+/// The scan for large values stops at this many keys or `BYTES_READ`.
 const KEYS_READ: u64 = 10_000;
 const BYTES_READ: u64 = 32 << 20;
-/// What one answer shall have, in bytes and keys.
+/// Target response size.
 const PAGE_BYTES: u64 = 1 << 20;
 const PAGE_KEYS: u64 = 1_000;
-/// Of an unknown store.
+/// Keys in the first page, before sizes are known.
 const FIRST_PAGE: u64 = 16;
-/// The largest values that are remembered.
+/// Number of largest values to report.
 const LARGEST: usize = 3;
-/// History of this length is kept on purpose by nobody.
+/// A history this long is unlikely to be intentional.
 const LONG_HISTORY: i64 = 1_000_000;
 
-/// Adds what only a closer look shows. What cannot be seen is told in `unseen`, and is no failure.
+/// Adds deep inspection results. Checks that fail are listed in `unseen` and are not errors.
 pub(in crate::commands) async fn look_closer(
     session: &Session,
     globals: &Globals,
@@ -35,7 +35,7 @@ pub(in crate::commands) async fn look_closer(
     picture: &mut Picture,
 ) {
     if picture.members.is_empty() {
-        // Nobody answers anything.
+        // No member responded.
         picture.closer.asked = endpoints(session, globals).await;
         return;
     }
@@ -64,7 +64,7 @@ fn keep<T>(unseen: &mut Vec<String>, what: &str, seen: Result<T, String>) -> Opt
     seen.map_err(|why| unseen.push(format!("{what}: {why}"))).ok()
 }
 
-/// Each of `--endpoints` by itself, as the caller wrote it.
+/// Probes each of `--endpoints` separately, as given.
 async fn endpoints(session: &Session, globals: &Globals) -> Vec<Asked> {
     let certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
     let mut tasks = Vec::new();
@@ -108,7 +108,7 @@ async fn users(session: &Session) -> Result<Users, String> {
     Ok(Users { enabled: status.enabled, names: list.users })
 }
 
-/// Reads from the first key on, in pages that are no larger than they may be by what was seen so far.
+/// Samples keys from the start, sizing each page by the average entry size so far.
 async fn keys(session: &Session) -> Result<Keys, String> {
     let mut client = session.client();
     let (mut keys, mut bytes, mut from) = (Keys::default(), 0, Bytes::from_static(b"\0"));

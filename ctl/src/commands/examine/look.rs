@@ -1,4 +1,4 @@
-//! What the members answer about themselves.
+//! Collects each member's status.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use crate::{
 };
 
 /// # Errors
-/// If nobody tells who the members are.
+/// Fails if no endpoint returns the member list.
 pub(in crate::commands) async fn look(session: &Session) -> Result<Picture, Failure> {
     Lookout::new(session.config.clone()).look().await
 }
 
-/// Connections for one look after the other.
+/// Polls the cluster, reusing connections.
 pub(in crate::commands) struct Lookout {
     config: Config,
     pub(in crate::commands) client: Client,
-    /// By the URLs that members serve at.
+    /// Clients keyed by each member's client URLs.
     each: BTreeMap<Vec<String>, Client>,
 }
 
@@ -31,9 +31,9 @@ impl Lookout {
     }
 
     /// # Errors
-    /// If nobody tells who the members are.
+    /// Fails if no endpoint returns the member list.
     pub(in crate::commands) async fn look(&mut self) -> Result<Picture, Failure> {
-        // Without a majority the linearizable list does not come; what one member knows is then better than nothing.
+        // Without a quorum, fall back to one member's local list.
         let deadline = self.client.deadline();
         let (list, agreed) = match member::list(&mut self.client, deadline, true).await {
             Ok(list) => (list, true),
@@ -75,7 +75,7 @@ fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, String> {
     if targets.is_empty() { Err("it has not told where it serves".to_owned()) } else { Ok(targets) }
 }
 
-/// Where a member serves first.
+/// Returns the member's first client URL.
 pub(super) fn target(member: &pb::Member) -> Option<Endpoint> {
     targets(member).ok()?.into_iter().next()
 }

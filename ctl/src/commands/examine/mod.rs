@@ -1,15 +1,13 @@
-//! A look at a whole cluster, and what is to be said of it: for `status`, `doctor`, `top` and `check`.
+//! Collects and diagnoses cluster state for `status`, `doctor`, `top` and `check`, which display it.
 //!
-//! It promises that whatever is said of a cluster comes from one place: [`findings`] is a function of a [`Picture`]
-//! alone, and a rule is silent about what nobody looked at. `status` looks at what members answer; `doctor` looks
-//! closer ([`Closer`]), and the same rules then find more.
+//! [`findings`] is a pure function of a cluster report ([`Picture`]), and rules ignore data that was not collected.
+//! `status` collects member statuses; `doctor` adds a deep inspection ([`Closer`]), so the same rules find more.
 //!
 //! *Invariants*
-//! - Everything is asked at once and nothing is asked twice: a member that hangs costs `--command-timeout` once.
-//! - Looking changes nothing, and is bounded: so many keys, so many bytes, so long a watch (`look`).
-//! - Each finding names its evidence, what follows from it, and a command or a deed that mends it (`tests`).
 //!
-//! *Not here*: how it is shown (`status`, `doctor`, `top`).
+//! - Requests run concurrently and are not repeated, so a hung member costs one `--command-timeout`.
+//! - Collection is read-only, and bounded in keys, bytes and watch time (`look`).
+//! - Each finding has evidence, a consequence and a remedy (`tests`).
 
 mod closer;
 mod look;
@@ -32,7 +30,7 @@ pub(super) use traffic::{EVERYTHING, Tally, Traffic};
 
 use crate::client::Validity;
 
-/// All that was answered.
+/// A report of the collected cluster state.
 #[derive(Debug, Default)]
 pub(super) struct Picture {
     pub(super) cluster: u64,
@@ -46,28 +44,28 @@ pub(super) struct Picture {
 #[derive(Debug)]
 pub(super) struct Seen {
     pub(super) member: pb::Member,
-    /// Its answer, or why there is none.
+    /// The member's status, or the error.
     pub(super) status: Result<pb::StatusResponse, String>,
     pub(super) page: Option<Page>,
-    /// What its clock is ahead of ours, at least and at most, in seconds.
+    /// Lower and upper bounds on how far its clock is ahead, in seconds.
     pub(super) ahead: Option<(f64, f64)>,
     pub(super) certificate: Option<Validity>,
 }
 
-/// What only a closer look shows. Each part is empty or nothing where nobody looked.
+/// Results of the deep inspection. Fields are empty if not collected.
 #[derive(Debug, Default)]
 pub(super) struct Closer {
     /// Now, in seconds since 1970.
     pub(super) now: i64,
     pub(super) asked: Vec<Asked>,
-    /// Certificates are not checked, by the caller's wish.
+    /// The user disabled certificate verification.
     pub(super) unchecked: bool,
     /// An old revision that can still be read.
     pub(super) old_revision: Option<i64>,
     pub(super) users: Option<Users>,
     pub(super) keys: Option<Keys>,
     pub(super) changes: Option<Tally>,
-    /// What could not be looked at, and why.
+    /// Checks that could not run, with the reason.
     pub(super) unseen: Vec<String>,
 }
 
@@ -75,17 +73,17 @@ pub(super) struct Closer {
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) endpoint: String,
-    /// The ids of the cluster and member that answered, or why nobody did.
+    /// The responding cluster and member IDs, or the error.
     pub(super) answer: Result<(u64, u64), String>,
-    /// `http` or `https`, if that is what it speaks and not what it was asked in.
+    /// The scheme that the endpoint uses, if it differs from the configured one.
     pub(super) speaks: Option<&'static str>,
-    /// It says `http://`, and certificates were given.
+    /// The endpoint has `http://` although certificates were given.
     pub(super) bare: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Users {
-    /// Whether users are asked who they are.
+    /// Whether authentication is enabled.
     pub(super) enabled: bool,
     pub(super) names: Vec<String>,
 }
@@ -99,29 +97,28 @@ pub(super) struct Keys {
     pub(super) largest: Vec<(Vec<u8>, u64)>,
 }
 
-/// How much it matters.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Weight {
-    /// The cluster, or a part of it, does not serve as it should.
+    /// Service is impaired now.
     Wrong,
-    /// It serves, and will not if nobody does anything.
+    /// Service will be impaired without action.
     Soon,
-    /// Worth knowing.
+    /// Informational.
     Note,
 }
 
-/// Something worth saying.
+/// A diagnosed problem or note.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// Of the rule, for programs: it stays when texts change.
+    /// Stable rule ID, for programs.
     pub(super) rule: &'static str,
     pub(super) weight: Weight,
     /// The evidence.
     pub(super) what: String,
-    /// What follows from it.
     pub(super) consequence: String,
-    /// What mends it.
+    /// The remedy.
     pub(super) todo: String,
 }
 
@@ -140,7 +137,7 @@ impl Picture {
         self.members.iter().filter_map(|seen| Some((&seen.member, seen.status.as_ref().ok()?)))
     }
 
-    /// The leader that those who answer agree on.
+    /// Returns the leader reported for the highest term.
     pub(super) fn leader(&self) -> Option<u64> {
         let term = self.answered().map(|(_, status)| status.raft_term).max()?;
         let leaders: BTreeSet<u64> =

@@ -1,15 +1,15 @@
-//! Metrics as Prometheus reads them, of which a few are looked up by name.
+//! Parses metrics in the Prometheus text format.
 
 use std::collections::BTreeMap;
 
-/// What one member counts.
+/// One member's metrics.
 #[derive(Clone, Debug, Default)]
 pub(in crate::commands) struct Page(BTreeMap<String, Vec<(Labels, f64)>>);
 
 type Labels = Vec<(String, String)>;
 
 impl Page {
-    /// Lines that are none of a sample are passed over.
+    /// Parses samples, ignoring other lines.
     pub(in crate::commands) fn parse(text: &str) -> Self {
         let mut page = Self::default();
         for (name, labels, value) in text.lines().filter_map(sample) {
@@ -18,7 +18,7 @@ impl Page {
         page
     }
 
-    /// The sum over all series of the name that have these labels; nothing if there are none.
+    /// Sums the series with this name and labels, or returns `None` if none match.
     pub(in crate::commands) fn sum(&self, name: &str, wanted: &[(&str, &str)]) -> Option<f64> {
         let mut values = self.series(name, wanted).map(|(_, value)| value).peekable();
         values.peek()?;
@@ -29,7 +29,7 @@ impl Page {
         self.sum(name, &[])
     }
 
-    /// The values of a label, with what is counted under each.
+    /// Returns each series' value of `label`, with its sample.
     pub(in crate::commands) fn by<'a>(&'a self, name: &str, label: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         self.series(name, &[]).filter_map(move |(labels, value)| {
             let (_, found) = labels.iter().find(|(name, _)| name == label)?;
@@ -37,13 +37,13 @@ impl Page {
         })
     }
 
-    /// Whose it is.
+    /// Returns the ID of the member that served the metrics.
     pub(in crate::commands) fn member(&self) -> Option<u64> {
         let (id, _) = self.by("etcd_server_id", "server_id").next()?;
         u64::from_str_radix(id, 16).ok()
     }
 
-    /// All series of a histogram that have these labels, as one; nothing if there are none.
+    /// Merges the histogram series with these labels, or returns `None` if none match.
     pub(in crate::commands) fn histogram(&self, name: &str, wanted: &[(&str, &str)]) -> Option<Histogram> {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
         for (labels, count) in self.series(&format!("{name}_bucket"), wanted) {
@@ -65,7 +65,7 @@ impl Page {
     }
 }
 
-/// How many were at most as large as each bound, which rise up to infinity.
+/// Cumulative counts by ascending upper bound, ending at infinity.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::commands) struct Histogram(Vec<(f64, f64)>);
 
@@ -74,15 +74,15 @@ impl Histogram {
         self.0.last().map_or(0.0, |(_, count)| *count)
     }
 
-    /// What came since an earlier look.
+    /// Returns the observations made since `before`.
     pub(in crate::commands) fn since(&self, before: &Self) -> Self {
         let earlier = |bound: f64| before.0.iter().find(|(b, _)| *b == bound).map_or(0.0, |(_, count)| *count);
-        // A member that was restarted counts from nothing again.
+        // Counters reset when a member restarts.
         Self(self.0.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0))).collect())
     }
 
-    /// The bound below which this part of all lies: no more than it is known, so never better than the truth. Above the
-    /// last finite bound that bound is given. Nothing if nothing was counted.
+    /// Returns the upper bound of the quantile's bucket, capped at the last finite bound, or `None` if the histogram is
+    /// empty.
     pub(in crate::commands) fn quantile(&self, part: f64) -> Option<f64> {
         let rank = self.count() * part;
         let at = self.0.iter().position(|(_, count)| *count > 0.0 && *count >= rank)?;
@@ -91,7 +91,7 @@ impl Histogram {
 }
 
 fn number(text: &str) -> Option<f64> {
-    // Rust knows `+Inf` and `NaN` too.
+    // This also parses `+Inf` and `NaN`.
     text.parse().ok()
 }
 
@@ -105,11 +105,11 @@ fn sample(line: &str) -> Option<(&str, Labels, f64)> {
         Some(inside) => labels(inside)?,
         None => (Labels::new(), rest),
     };
-    // A time may stand behind the value.
+    // A timestamp may follow the value.
     Some((name, labels, number(rest.split_whitespace().next()?)?))
 }
 
-/// Up to the closing brace, and what is behind it.
+/// Parses labels up to the closing brace, and returns them with the remaining text.
 fn labels(mut rest: &str) -> Option<(Labels, &str)> {
     let mut labels = Labels::new();
     loop {

@@ -1,4 +1,4 @@
-//! The metrics of all members, from the ports where clients are served or from where the caller says that they are.
+//! Scrapes members' metrics from their client ports or from given URLs.
 
 use super::{Page, Picture, Seen, look::target};
 use crate::{
@@ -6,19 +6,19 @@ use crate::{
     failure::Failure,
 };
 
-/// Connections to the pages of one list of members.
+/// HTTP clients for the members' metrics endpoints.
 pub(in crate::commands) struct Pages(Vec<Place>);
 
 #[derive(Clone)]
 struct Place {
-    /// As it is shown.
+    /// The URL, for display.
     text: String,
-    /// Whose it is, if that is known before it is read.
+    /// The member ID, if known before scraping.
     member: Option<u64>,
     visitor: Result<Visitor, String>,
 }
 
-/// What was found at one place.
+/// The result of one scrape.
 pub(in crate::commands) struct Visited {
     place: String,
     member: Option<u64>,
@@ -32,17 +32,17 @@ struct Found {
     certificate: Option<Validity>,
 }
 
-/// Where else metrics are.
+/// Parses metrics URLs.
 ///
 /// # Errors
-/// If one of them is no URL.
+/// Fails if a URL is invalid.
 pub(in crate::commands) fn places(urls: &[String]) -> Result<Vec<Endpoint>, Failure> {
     let urls = urls.iter().filter(|url| !url.is_empty());
     urls.map(|url| Endpoint::parse(url.trim())).collect::<Result<_, _>>().map_err(Failure::bad_args)
 }
 
 impl Pages {
-    /// Those at `places`, or else those of all members.
+    /// Uses `places`, or the members' client URLs if it is empty.
     pub(in crate::commands) fn new(config: &Config, places: &[Endpoint], members: &[Seen]) -> Self {
         let own = members.iter().filter_map(|seen| Some((Some(seen.member.id), target(&seen.member)?)));
         let targets: Vec<_> =
@@ -75,7 +75,7 @@ async fn visit(place: Place) -> Visited {
 }
 
 impl Picture {
-    /// Adds what pages say to the members whose they are.
+    /// Attaches scrape results to their members.
     pub(in crate::commands) fn take_pages(&mut self, visited: Vec<Visited>) {
         for Visited { place, member, found } in visited {
             let why = match found {
@@ -86,7 +86,7 @@ impl Picture {
                     }
                     None => format!("it is of {:x}, which is no member", found.member),
                 },
-                // It does not answer anything, which is told by itself.
+                // An unreachable member is reported separately.
                 Err(_) if self.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,
                 Err(why) => why,
             };

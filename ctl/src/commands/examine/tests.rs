@@ -1,4 +1,4 @@
-//! Each rule, on a cluster that is well but for one thing.
+//! Tests each rule on an otherwise healthy cluster.
 
 use bytes::Bytes;
 
@@ -37,7 +37,7 @@ fn well() -> Picture {
     picture((1..=3).map(|id| seen(id, status(id, 2, 100_000))).collect())
 }
 
-/// What is found when this is done to three members that are well.
+/// Returns the findings after applying `harm` to three healthy members.
 fn after(harm: impl FnOnce(&mut Picture)) -> Vec<(&'static str, Weight)> {
     let mut picture = well();
     harm(&mut picture);
@@ -239,7 +239,7 @@ fn settings_of_the_caller() {
     assert_eq!(after(|picture| picture.closer.unchecked = true), [("unchecked", Weight::Note)]);
 }
 
-/// A member that is down is told of once, though an endpoint names it too.
+/// A member that is down is reported once, even if it is also an endpoint.
 #[test]
 fn what_was_told_is_not_told_again() {
     let found = after(|picture| {

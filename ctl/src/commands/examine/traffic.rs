@@ -1,4 +1,4 @@
-//! Which keys change: every change of the cluster, followed for a while and counted.
+//! Watches changes and counts them by key.
 
 use std::collections::HashMap;
 
@@ -16,16 +16,16 @@ use crate::{
 /// All keys there are.
 pub(in crate::commands) const EVERYTHING: (Bytes, Bytes) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
 
-/// So many keys are told apart; changes of further ones count only in the sum.
+/// Maximum distinct keys tracked. Others count only towards the total.
 const KEYS: usize = 100_000;
 
 /// Changes by key.
 #[derive(Clone, Debug, Default)]
 pub(in crate::commands) struct Tally {
-    /// For how long was counted.
+    /// Duration of the sample.
     pub(in crate::commands) seconds: f64,
     pub(in crate::commands) all: u64,
-    /// Of the newest change.
+    /// Revision of the latest change.
     pub(in crate::commands) revision: i64,
     by_key: HashMap<Bytes, u64>,
 }
@@ -38,12 +38,12 @@ impl Tally {
         }
     }
 
-    /// The keys that changed most, the first ones first.
+    /// Returns the most changed keys, in descending order.
     pub(in crate::commands) fn keys(&self, most: usize) -> Vec<(Bytes, u64)> {
         top(self.by_key.iter().map(|(key, count)| (key.clone(), *count)), most)
     }
 
-    /// The same of what stands in front of the last `/` of keys, that one included; of the whole key if there is none.
+    /// Like `keys`, but grouped by the prefix through the last `/`, or by the whole key if it has none.
     pub(in crate::commands) fn prefixes(&self, most: usize) -> Vec<(Bytes, u64)> {
         let mut folders: HashMap<Bytes, u64> = HashMap::new();
         for (key, count) in &self.by_key {
@@ -54,7 +54,7 @@ impl Tally {
     }
 }
 
-/// Equal ones in the order of their names, so that a live view does not jump.
+/// Breaks ties by name, to keep a live view stable.
 fn top(counts: impl IntoIterator<Item = (Bytes, u64)>, most: usize) -> Vec<(Bytes, u64)> {
     let mut counts: Vec<_> = counts.into_iter().collect();
     counts.sort_unstable_by(|(a, x), (b, y)| y.cmp(x).then_with(|| a.cmp(b)));
@@ -65,13 +65,13 @@ fn top(counts: impl IntoIterator<Item = (Bytes, u64)>, most: usize) -> Vec<(Byte
 /// A watch of a range of keys.
 pub(in crate::commands) struct Traffic {
     responses: Streaming<pb::WatchResponse>,
-    /// The stream ends when nobody can ask for more.
+    /// Keeps the stream open.
     _requests: mpsc::Sender<pb::WatchRequest>,
 }
 
 impl Traffic {
     /// # Errors
-    /// If nobody answers, or the user may not read all of them.
+    /// Fails if no member responds or the user cannot read the whole range.
     pub(in crate::commands) async fn open(
         client: &mut Client,
         (key, range_end): (Bytes, Bytes),
@@ -93,7 +93,7 @@ impl Traffic {
         Ok(Self { responses: responses.map_err(Fault::Status)?, _requests: requests })
     }
 
-    /// Waits for changes and counts them; false if there will be no more. May be dropped while it waits.
+    /// Waits for changes and counts them. Returns false if the watch has ended. Cancel-safe.
     pub(in crate::commands) async fn next(&mut self, tally: &mut Tally) -> bool {
         match self.responses.message().await {
             Ok(Some(response)) if !response.canceled => {

@@ -1,16 +1,14 @@
-//! Many requests at once, and how long each took: for `bench` and `check`.
+//! Generates concurrent load and records latencies for `bench` and `check`, which define the requests.
 //!
-//! It promises that a slow answer is not hidden by those that were not asked meanwhile. With a rate, requests are due
-//! at fixed times whatever the cluster does, and a latency counts from when its request was due: if all workers wait
-//! for answers, what was due meanwhile waits too, and that is seen. Without a rate each worker asks again once it has its
-//! answer, and latencies are those of that many workers, no more.
+//! With a target rate, requests are due at fixed times and latency counts from the due time, which avoids coordinated
+//! omission. Without one, each worker sends its next request after the previous response, so latencies reflect only
+//! that concurrency.
 //!
 //! *Invariants*
-//! - As many requests are under way as there are workers, and none is begun after the end (`pace`).
-//! - Whoever is stopped is answered, so that keys can be deleted behind the last request ([`run`]).
-//! - Memory does not grow with time: latencies become counts (`times`).
 //!
-//! *Not here*: what is asked (`bench`, `check`).
+//! - Each worker has at most one request in flight, and none starts after the end (`pace`).
+//! - A stopped run waits for in-flight requests, so that cleanup follows the last write ([`run`]).
+//! - Memory is bounded: latencies go into a histogram (`times`).
 
 mod pace;
 mod times;
@@ -36,22 +34,22 @@ use crate::{
     print::Progress,
 };
 
-/// How often a person is told how far it is.
+/// Interval between progress updates.
 const EACH: Duration = Duration::from_millis(200);
-/// A timer may be this late, which is not the cluster's doing.
+/// Timer lateness that is not counted as latency.
 const TIMER: Duration = Duration::from_millis(2);
-/// Different errors that are told apart.
+/// Maximum distinct errors tracked.
 const ERRORS: usize = 20;
-/// For deleting what was written, which may be much.
+/// Timeout for deleting the written keys.
 const CLEANING: Duration = Duration::from_secs(30);
 
-/// Who asks: one request after the other.
+/// Sends requests sequentially.
 pub(super) trait Worker {
-    /// Comes back when the answer is there.
+    /// Sends one request and waits for its response.
     async fn once(&mut self) -> Result<(), Fault>;
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Default)]
 pub(super) struct Load {
     /// From when a request was due.
@@ -60,7 +58,7 @@ pub(super) struct Load {
     pub(super) service: Times,
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) seconds: f64,
-    /// Somebody wanted it to end before its time.
+    /// The run was interrupted.
     pub(super) stopped: bool,
 }
 
@@ -88,7 +86,7 @@ impl Load {
     }
 }
 
-/// Has all workers ask until the pace ends or somebody stops it; whatever is under way is waited for.
+/// Runs the workers until the schedule ends or a stop signal arrives, then waits for in-flight requests.
 pub(super) async fn run<W: Worker + 'static>(pace: Pace, workers: Vec<W>, stop: &mut Stop) -> Load {
     let (pace, load, begun) = (Rc::new(RefCell::new(pace)), Rc::new(RefCell::new(Load::default())), Instant::now());
     pace.borrow_mut().begin(begun);
@@ -159,12 +157,12 @@ pub(super) async fn clients(session: &Session, clients: usize, connections: usiz
     Ok((0..clients).map(|number| made[number % made.len()].clone()).collect())
 }
 
-/// Deletes all keys with this beginning; the revision at which they were gone.
+/// Deletes all keys with `prefix` and returns the revision.
 pub(super) async fn clean(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
     let key = Bytes::copy_from_slice(prefix);
     let request = pb::DeleteRangeRequest { range_end: state::behind(&key), key, prev_kv: false };
     let deadline = Deadline::after(CLEANING);
-    // Deleted twice they are gone all the same.
+    // Safe to retry.
     let answer = ask!(client, by deadline, Repeat::Yes, KvClient.delete_range, request)?;
     Ok(answer.header.unwrap_or_default().revision)
 }
@@ -175,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers at once, but for one request in the middle that takes long.
+    /// Responds immediately, except for one slow request.
     struct Stalls(u32);
 
     impl Worker for Stalls {
@@ -193,7 +191,7 @@ mod tests {
         tokio::task::LocalSet::new().run_until(run(pace, vec![Stalls(0)], &mut stop)).await
     }
 
-    /// One stall of 200 ms at 500 requests a second is felt by the hundred that were due meanwhile.
+    /// A 200 ms stall at 500 requests per second delays the 100 requests due during it.
     #[tokio::test]
     async fn a_stall_counts_for_all_that_were_due() {
         let load = load(Pace::new(Some(500.0), None, Some(250))).await;

@@ -1,9 +1,9 @@
-//! When requests are due, and until when.
+//! Schedules the requests of a run.
 
 use std::time::{Duration, Instant};
 
 pub(in crate::commands) struct Pace {
-    /// Requests a second; nothing if the next one is due when somebody has time for it.
+    /// Requests per second, or `None` to send whenever a worker is free.
     rate: Option<f64>,
     time: Option<Duration>,
     most: Option<u64>,
@@ -13,7 +13,7 @@ pub(in crate::commands) struct Pace {
 }
 
 impl Pace {
-    /// Until the time is over or so many were asked, whichever comes first.
+    /// Creates a schedule that ends after `time` or `most` requests, whichever comes first.
     pub(in crate::commands) fn new(rate: Option<f64>, time: Option<Duration>, most: Option<u64>) -> Self {
         Self { rate, time, most, begun: Instant::now(), handed_out: 0, ended: false }
     }
@@ -22,7 +22,7 @@ impl Pace {
         self.begun = now;
     }
 
-    /// When the next request is due, which may be long ago; nothing if there is none.
+    /// Returns the next request's due time, possibly in the past, or `None` at the end.
     pub(super) fn next(&mut self, now: Instant) -> Option<Instant> {
         let due = match self.rate {
             Some(rate) => self.begun + Duration::from_secs_f64(self.handed_out as f64 / rate),
@@ -36,7 +36,7 @@ impl Pace {
         Some(due)
     }
 
-    /// No request is due any more.
+    /// Stops scheduling requests.
     pub(super) fn end(&mut self) {
         self.ended = true;
     }
@@ -45,7 +45,7 @@ impl Pace {
         self.ended
     }
 
-    /// How far it is, for people.
+    /// Describes the progress.
     pub(super) fn told(&self, elapsed: Duration) -> String {
         match (self.time, self.most) {
             (Some(time), _) => format!("{} of {} s", elapsed.as_secs().min(time.as_secs()), time.as_secs()),
@@ -65,7 +65,7 @@ mod tests {
         let begun = Instant::now();
         pace.begin(begun);
         let millis = |due: Option<Instant>| due.map(|due| (due - begun).as_millis());
-        // All that are due are asked for late, at once.
+        // Fetch all overdue requests at once.
         let late = begun + Duration::from_millis(24);
         let due: Vec<_> = (0..4).map(|_| millis(pace.next(late))).collect();
         assert_eq!(due, [Some(0), Some(10), Some(20), None]);

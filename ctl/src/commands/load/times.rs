@@ -1,8 +1,8 @@
-//! Latencies as counts: 64 steps for each doubling, so that a quantile is right to within two percent, in a few kB.
+//! A latency histogram with 64 buckets per doubling: quantiles are within 2%, using a few kB.
 
 use std::time::Duration;
 
-/// Steps for each doubling, as a power of two.
+/// Log2 of the buckets per doubling.
 const STEPS: u32 = 6;
 
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ impl Times {
         self.count
     }
 
-    /// This and what follows is in seconds, and 0 if there was nothing.
+    /// This and the following statistics are in seconds, and 0 without samples.
     pub(in crate::commands) fn max(&self) -> f64 {
         self.max
     }
@@ -47,7 +47,7 @@ impl Times {
         if self.count == 0 { 0.0 } else { (self.spread / self.count as f64).sqrt() }
     }
 
-    /// This part of all took no longer.
+    /// Returns an upper bound on the quantile `part`.
     pub(in crate::commands) fn quantile(&self, part: f64) -> f64 {
         let rank = (self.count as f64 * part).ceil() as u64;
         let mut sum = 0;
@@ -59,14 +59,14 @@ impl Times {
     }
 }
 
-/// Up to 64 each number has a place of its own; above, the highest seven bits tell.
+/// Returns the bucket index: exact up to 64, and by the top seven bits above that.
 fn place(nanos: u64) -> usize {
     let doublings = nanos.checked_ilog2().unwrap_or(0).saturating_sub(STEPS);
     let place = (u64::from(doublings) << STEPS) + (nanos >> doublings);
     usize::try_from(place).expect("there are four thousand places")
 }
 
-/// The last number of a place.
+/// Returns a bucket's largest value.
 fn end(place: usize) -> u64 {
     let doublings = (place >> STEPS).saturating_sub(1);
     let first = (place - (doublings << STEPS)) as u64;

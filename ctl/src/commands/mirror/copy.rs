@@ -17,7 +17,7 @@ use crate::{
     print::{Progress, emit},
 };
 
-/// etcdctl says as often how far it is.
+/// Progress report interval, as in etcdctl.
 const REPORT: Duration = Duration::from_secs(30);
 /// Keys of one page.
 const PAGE: i64 = 1_000;
@@ -26,7 +26,7 @@ pub(super) struct Mirror {
     pub(super) source: Client,
     pub(super) destination: Destination,
     pub(super) prefix: Bytes,
-    /// What keys begin with there.
+    /// The prefix at the destination.
     pub(super) renamed: Bytes,
 }
 
@@ -41,7 +41,7 @@ fn behind(page: &RangeResponse) -> Option<Bytes> {
 }
 
 impl Mirror {
-    /// Where the source stands, and whether the destination has keys.
+    /// Returns the source's header, and whether the destination has keys.
     pub(super) async fn look(&self) -> Result<(pb::ResponseHeader, bool), Error> {
         let count = |prefix| RangeRequest { count_only: true, ..below(prefix) };
         let here = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
@@ -83,7 +83,7 @@ impl Mirror {
         Ok(here.revision)
     }
 
-    /// Deletes what a range has there and should not, and takes out of `wanted` what it has already.
+    /// Deletes stray destination keys in `range`, and removes matching keys from `wanted`.
     async fn compare(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
         loop {
             let page = self.destination.client.range(range.clone()).await?;
@@ -101,7 +101,7 @@ impl Mirror {
         }
     }
 
-    /// `report` makes a line of how many changes were copied, and up to which revision.
+    /// Copies changes from revision `from`. `report` formats the count and revision for progress lines.
     pub(super) async fn follow(&mut self, from: i64, report: fn(u64, i64) -> String) -> Result<Infallible, Error> {
         let mut watcher = self.source.watch(Keys::prefix(self.prefix.clone()), from);
         if self.destination.is_claimed() {
@@ -119,7 +119,7 @@ impl Mirror {
                         }
                         changes => changes?,
                     };
-                    // What came during the last write shares the next one.
+                    // Batch the events that arrived during the last write.
                     while changes.events.len() < PAGE as usize
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
                     {
@@ -130,14 +130,14 @@ impl Mirror {
                     self.write(&changes.events, changes.revision).await?;
                 }
                 _ = reports.tick() => {
-                    // Who does not read on wants the copy all the same.
+                    // Keep mirroring even if the output is closed.
                     let _ = emit((report(self.destination.copied, self.destination.revision()) + "\n").as_bytes());
                 }
             }
         }
     }
 
-    /// What one revision changed is written together, if that is allowed; and by `mirror` several revisions.
+    /// Writes each revision atomically if it fits in a transaction. `mirror` also batches revisions.
     async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut gathered = Changes::new();
@@ -146,7 +146,7 @@ impl Mirror {
                 let kv = event.kv.as_ref()?;
                 Some((self.there(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
             };
-            // A key that was changed twice is as it was left.
+            // The last change to a key wins.
             let mut more = together.iter().filter_map(change).collect();
             if !self.destination.is_claimed() || !self.destination.takes(&gathered, &more) {
                 self.destination.write(std::mem::take(&mut gathered), revision(&together[0]) - 1).await?;
@@ -164,7 +164,7 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Grants there, under the same ids, what these keys hang on. Those whose lease has ended are not wanted any more.
+    /// Grants the keys' leases at the destination with the same IDs, and drops keys whose lease has expired.
     async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
         for id in wanted.values().flatten().map(|(_, id)| *id).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };

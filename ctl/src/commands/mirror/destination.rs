@@ -1,5 +1,5 @@
-//! Writing to the other cluster. Each transaction moves the checkpoint, and is done only if that is as this run left it: so none
-//! that comes late undoes a later one, and of two mirrors the earlier one ends.
+//! Writes to the destination cluster. Each transaction compares and advances the checkpoint, so a delayed one cannot
+//! undo a later one, and the older of two mirrors stops.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use conclave_proto::etcdserverpb::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Bytes that are written together; members take 1.5 MiB at least.
+/// Maximum bytes per transaction. Members accept at least 1.5 MiB.
 const MOST_BYTES: usize = 1 << 20;
-/// Of one transaction whose outcome is not known.
+/// Maximum attempts of a transaction with an unknown outcome.
 const ATTEMPTS: usize = 10;
 
-/// By key there: value and lease, or that it is deleted.
+/// Value and lease by destination key, or `None` for a deletion.
 pub(super) type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
 
 /// The value of the checkpoint, as JSON (`docs/disk-format.md`).
@@ -29,7 +29,7 @@ pub(super) struct Checkpoint {
     dest_prefix: String,
     /// All changes of the source up to here are copied; 0 while keys are compared.
     revision: i64,
-    /// Random, and how many transactions it has made.
+    /// Random run ID. `writes` counts the run's transactions.
     run: u32,
     writes: u64,
 }
@@ -48,7 +48,7 @@ impl Checkpoint {
         }
     }
 
-    /// As far as a stored one came, if that is of the same source, which is at `now`.
+    /// Resumes a stored checkpoint, if it matches this source and is not past revision `now`.
     pub(super) fn resumed(&self, stored: &[u8], now: i64) -> Option<Self> {
         let found = Self { run: self.run, writes: self.writes, ..serde_json::from_slice(stored).ok()? };
         (found == Self { revision: found.revision.clamp(0, now), ..self.clone() }).then_some(found)
@@ -61,7 +61,7 @@ impl Checkpoint {
 
 pub(super) struct Destination {
     pub(super) client: Client,
-    /// Changes of one transaction.
+    /// Maximum changes per transaction.
     most: usize,
     checkpoint: Option<(Bytes, Checkpoint)>,
     pub(super) copied: u64,
@@ -84,7 +84,7 @@ impl Destination {
         Self { client, most, checkpoint: None, copied: 0 }
     }
 
-    /// Returns the value that it has now.
+    /// Takes ownership of the checkpoint and returns its new value.
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
         let value = checkpoint.value();
         self.client.put(key.clone(), value.clone()).await?;
@@ -106,12 +106,12 @@ impl Destination {
         self.checkpoint.as_ref().map_or(0, |(_, checkpoint)| checkpoint.revision)
     }
 
-    /// Whether one transaction takes both.
+    /// Returns whether both sets fit in one transaction.
     pub(super) fn takes(&self, some: &Changes, more: &Changes) -> bool {
         some.len() + more.len() <= self.most && some.iter().chain(more).map(weight).sum::<usize>() <= MOST_BYTES
     }
 
-    /// In as few transactions as may be; with the last one the checkpoint is at `revision`.
+    /// Writes changes in as few transactions as possible. The last sets the checkpoint to `revision`.
     pub(super) async fn write(&mut self, mut changes: Changes, revision: i64) -> Result<(), Error> {
         changes.retain(|key, _| self.checkpoint.as_ref().is_none_or(|(own, _)| key != own));
         while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {

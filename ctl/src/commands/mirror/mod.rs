@@ -27,7 +27,7 @@ use crate::{
 use copy::{Leases, Mirror};
 use destination::{Checkpoint, Destination};
 
-/// Attempts in a row that copy nothing, and the pause between them: some ten minutes with their time-outs.
+/// Maximum consecutive attempts without progress: about ten minutes, including timeouts.
 const ATTEMPTS: u32 = 100;
 const PAUSE: Duration = Duration::from_secs(1);
 /// A connection that lasted this long does not count as a failed attempt, even if there was nothing to copy.
@@ -91,9 +91,10 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     }
 }
 
-/// Makes the checkpoint this run's, if what is at the destination is a copy of this source, or nothing.
+/// Claims the checkpoint, if the destination is empty, mirrors this source or may be overwritten.
 async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(), Failure> {
-    // Before the source is asked: a mirror that still runs would move the checkpoint past that answer, like one of another source.
+    // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, making
+    // it look foreign.
     let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
     let (here, has_keys) = mirror.look().await.map_err(failure)?;
     let fresh = Checkpoint::new(here.cluster_id, &mirror.prefix, &mirror.renamed);
@@ -109,7 +110,7 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
         ));
     }
     let claimed = mirror.destination.claim(key.clone(), known.unwrap_or(fresh)).await.map_err(failure)?;
-    // Ids do not tell: clusters that were started with the same flags have the same.
+    // Cluster IDs are not enough: clusters started with the same flags share one.
     let overlap = mirror.prefix.starts_with(&mirror.renamed) || mirror.renamed.starts_with(&mirror.prefix);
     if overlap && mirror.source.get(key).await.is_ok_and(|seen| seen.is_some_and(|seen| seen.value == claimed)) {
         mirror.destination.release().await.map_err(failure)?;

@@ -1,4 +1,4 @@
-//! Queues, topics, rings and their like, by the client library. Each thing that is shown is one line: `name=value`, or JSON.
+//! Commands for the client library's recipes. Each item is printed on one line, as `name=value` or JSON.
 
 mod flag;
 mod queue;
@@ -111,12 +111,12 @@ impl Desk {
     }
 }
 
-/// Text, or else a list of numbers: nothing is lost.
+/// Converts bytes losslessly: to a string if they are UTF-8, and to an array otherwise.
 fn text(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!(bytes), |text| json!(text))
 }
 
-/// The word, or else the lines of the standard input: together as far as they have come together.
+/// Sends `word`, or else the lines of standard input, batching lines that arrive together.
 async fn each_batch(
     word: Option<OsString>,
     mut send: impl AsyncFnMut(Vec<Bytes>) -> Result<(), Failure>,
@@ -135,7 +135,7 @@ async fn each_batch(
     }
 }
 
-/// A line that is too long comes back so, and is refused.
+/// Reads a batch of lines. An overlong line is returned still over the limit, so it is rejected later.
 fn lines(input: &mut BufReader<io::Stdin>) -> io::Result<Vec<Bytes>> {
     let mut batch: Vec<Bytes> = Vec::new();
     while batch.is_empty()

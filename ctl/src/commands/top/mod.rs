@@ -1,4 +1,4 @@
-//! `top`: what members do, live. Each look is compared with the one before: rates are those of the time between.
+//! `top`: shows live member activity. Rates are computed between consecutive samples.
 
 mod terminal;
 mod view;
@@ -28,9 +28,9 @@ use crate::{
     print::{Format, emit},
 };
 
-/// A member that hangs holds the view up for no longer.
+/// Maximum time that a hung member can delay a request.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// More often than this the view itself is what members are busy with.
+/// Minimum interval. Faster polling would dominate the members' load.
 const SHORTEST: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
@@ -68,7 +68,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
 
 type Looks = mpsc::Receiver<Result<Sample, Failure>>;
 
-/// The next look; nothing if somebody wants an end.
+/// Returns the next sample, or `None` on a stop signal.
 async fn next(looks: &mut Looks, changes: &mut Changes, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
     tokio::select! {
         () = stop.asked() => Ok(None),
@@ -98,7 +98,7 @@ async fn live(first: Sample, mut looks: Looks, mut changes: Changes, mut stop: S
                     view = View::new(&before, &now);
                     (before, trouble) = (now, String::new());
                 }
-                // It may be over in a moment: what was seen last stays.
+                // The failure may be brief, so keep the last view.
                 Err(failure) => trouble = format!("! nobody answers now: {failure}"),
             },
             key = keys.recv() => match key.unwrap_or(Key::Quit) {
@@ -115,11 +115,11 @@ struct Source {
     lookout: Lookout,
     config: Config,
     places: Vec<Endpoint>,
-    /// Connections, and the members for whom they are.
+    /// Metrics clients, and the member IDs they were created for.
     pages: Option<(Vec<u64>, Pages)>,
 }
 
-/// Looks again and again, in the background: whoever watches is answered meanwhile.
+/// Polls in the background, so that the UI stays responsive.
 fn looks(mut source: Source, every: Duration) -> Looks {
     let (sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
@@ -153,7 +153,7 @@ impl Source {
     }
 }
 
-/// Every change of the cluster, if somebody wants to see it.
+/// Counts all key changes, if enabled.
 struct Changes {
     wanted: bool,
     client: Client,
@@ -168,7 +168,7 @@ impl Changes {
         Self { wanted, client, traffic: None, tally: Tally::default(), since: Instant::now() }
     }
 
-    /// Counts changes until it is dropped, which it may be at any time.
+    /// Counts changes until dropped. Cancel-safe.
     async fn follow(&mut self) -> Infallible {
         while self.wanted {
             match &mut self.traffic {
@@ -181,7 +181,7 @@ impl Changes {
                     let deadline = self.client.deadline();
                     self.traffic = Traffic::open(&mut self.client, EVERYTHING, deadline).await.ok();
                     (self.tally, self.since) = (Tally::default(), Instant::now());
-                    // Who may not read everything sees nothing here, and the rest as before.
+                    // Without permission to read all keys, only this panel is disabled.
                     self.wanted = self.traffic.is_some();
                 }
             }
@@ -190,7 +190,7 @@ impl Changes {
         std::future::pending().await
     }
 
-    /// What changed since it was asked for the last time.
+    /// Returns the changes since the previous call.
     fn take(&mut self) -> Option<Tally> {
         self.traffic.as_ref()?;
         let mut tally = std::mem::take(&mut self.tally);

@@ -1,4 +1,4 @@
-//! A terminal that is drawn on in place, and is left as it was found.
+//! Full-screen terminal output, restored on exit.
 
 use std::{
     io::{self, Read, Write},
@@ -8,7 +8,7 @@ use std::{
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::sync::mpsc;
 
-/// A second screen, no cursor, and lines that are cut at the right edge.
+/// Switches to the alternate screen, hides the cursor and disables line wrap.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
@@ -20,7 +20,7 @@ pub(super) enum Key {
     Keys,
 }
 
-/// Gives the terminal back when it is dropped, and before a panic is told of.
+/// Restores the terminal on drop, and before a panic message.
 pub(super) struct Terminal {
     before: Termios,
 }
@@ -29,7 +29,7 @@ impl Terminal {
     pub(super) fn enter() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
-        // Ctrl-C comes as a key: nothing may end or stop the program while the terminal is not as it was.
+        // Read Ctrl-C as a key, so that it cannot end the program before the terminal is restored.
         raw.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
         raw.special_codes[SpecialCodeIndex::VMIN] = 1;
         raw.special_codes[SpecialCodeIndex::VTIME] = 0;
@@ -59,7 +59,7 @@ impl Drop for Terminal {
 }
 
 fn leave(before: &Termios) {
-    // Where it is gone there is nothing to give back.
+    // Ignore errors: the terminal may be gone.
     let _ = write(LEAVE);
     let _ = tcsetattr(io::stdin(), OptionalActions::Flush, before);
 }
@@ -70,7 +70,7 @@ fn write(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Keys as they are pressed. The thread sits in a read, which nothing ends but the program's end.
+/// Returns key presses. The reader thread blocks until the program exits.
 pub(super) fn keys() -> mpsc::Receiver<Key> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -86,7 +86,7 @@ pub(super) fn keys() -> mpsc::Receiver<Key> {
     receiver
 }
 
-/// What a terminal sends for keys; those that mean nothing are passed over.
+/// Decodes key sequences, ignoring unknown ones.
 fn decode(mut bytes: &[u8]) -> Vec<Key> {
     let mut keys = Vec::new();
     while let Some(first) = bytes.first() {

@@ -1,4 +1,4 @@
-//! What is shown: a function of two looks, one after the other.
+//! Computes the view from two consecutive samples.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
@@ -7,12 +7,12 @@ use serde::Serialize;
 use super::super::examine::{Page, Picture, Seen, Tally, Weight, findings, name};
 use crate::print::{draw, escaped, humanize, quote};
 
-/// So many places where keys change are shown.
+/// Number of most changed prefixes shown.
 const PREFIXES: usize = 10;
 
-/// All that was seen at one time.
+/// The results of one poll.
 pub(super) struct Sample {
-    /// In seconds, from any beginning.
+    /// Seconds since an arbitrary start.
     pub(super) at: f64,
     pub(super) picture: Picture,
     pub(super) leases: Option<usize>,
@@ -24,7 +24,7 @@ pub(super) struct View {
     cluster: String,
     leader: Option<String>,
     revision: i64,
-    /// Changes of keys a second.
+    /// Revisions per second.
     changes: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     leases: Option<usize>,
@@ -37,11 +37,11 @@ pub(super) struct View {
 #[derive(Debug, Serialize)]
 struct Prefix {
     prefix: String,
-    /// A second.
+    /// Changes per second.
     changes: f64,
 }
 
-/// One member. What it does not count is left out.
+/// One member. Unavailable metrics are omitted.
 #[derive(Debug, Default, Serialize)]
 struct Row {
     name: String,
@@ -52,7 +52,7 @@ struct Row {
     figures: serde_json::Map<String, serde_json::Value>,
 }
 
-/// A figure of a member: its name for programs, its title for people, and how it is found.
+/// A metric's JSON name, title, formatter and source.
 struct Column {
     name: &'static str,
     title: &'static str,
@@ -60,7 +60,7 @@ struct Column {
     find: fn(&Step) -> Option<f64>,
 }
 
-/// One member, now and one look before.
+/// One member's current and previous samples.
 struct Step<'a> {
     status: &'a pb::StatusResponse,
     newest: u64,
@@ -104,7 +104,7 @@ const COLUMNS: &[Column] = &[
     Column { name: "size", title: "SIZE", show: size, find: |step| Some(step.status.db_size as f64) },
     Column { name: "in_use", title: "IN USE", show: size, find: |step| Some(step.status.db_size_in_use as f64) },
 ];
-/// Histograms, the first that is there, and the label that its series must have.
+/// Histogram names with their required labels, in order of preference.
 type Times = &'static [(&'static str, &'static [(&'static str, &'static str)])];
 const CALLS: Times =
     &[("grpc_server_handling_seconds", &[("grpc_type", "unary")]), ("etcd_server_request_duration_seconds", &[])];
@@ -139,7 +139,7 @@ impl Step<'_> {
         self.rate_of(name, &[])
     }
 
-    /// A member that was restarted counts from nothing again.
+    /// Returns a counter's rate, or 0 if a restart has reset it.
     fn rate_of(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let more = self.page?.sum(name, labels)? - self.before?.sum(name, labels)?;
         (self.seconds > 0.0).then(|| more.max(0.0) / self.seconds)
@@ -151,7 +151,7 @@ impl Step<'_> {
         rates.flatten().reduce(|sum, rate| sum + rate)
     }
 
-    /// In seconds, of what came since the last look; nothing if nothing did.
+    /// Returns the p99 in seconds since the last sample, or `None` without observations.
     fn p99(&self, times: Times) -> Option<f64> {
         let (now, before) = (self.page?, self.before?);
         let found = times.iter().find_map(|(name, labels)| {
@@ -235,12 +235,12 @@ impl View {
         out
     }
 
-    /// In how many ways it can be sorted.
+    /// Returns the number of sort orders.
     pub(super) fn orders(&self) -> usize {
         self.columns().len() + 1
     }
 
-    /// Those that at least one member has a figure for.
+    /// Returns the columns that have a value for some member.
     fn columns(&self) -> Vec<&'static Column> {
         COLUMNS.iter().filter(|column| self.members.iter().any(|row| row.figure(column).is_some())).collect()
     }
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
     use crate::commands::examine::tests::{picture, seen, status};
 
-    /// Two members that answer and one that does not; the second has no page.
+    /// Two responding members and one that is down. The second has no metrics.
     fn sample(at: f64, puts: u32, revision: i64) -> Sample {
         let mut all: Vec<_> = (1..=3).map(|id| seen(id, status(id, 2, 100))).collect();
         all[2].status = Err("connection refused".to_owned());

@@ -1,4 +1,4 @@
-//! Of the settings of whoever asks.
+//! Rules about the user's connection settings.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) fn clusters(picture: &Picture) -> Vec<Finding> {
     )]
 }
 
-/// Endpoints where nobody answers, apart from those of members that are told of already.
+/// Reports unreachable endpoints, except those of members already reported.
 pub(super) fn unreached(picture: &Picture) -> Vec<Finding> {
     let told: BTreeSet<String> = picture
         .members
@@ -82,7 +82,7 @@ pub(super) fn bare(picture: &Picture) -> Vec<Finding> {
     )]
 }
 
-/// One member of several. A name that stands for all of them is none.
+/// Reports a single endpoint that names one of several members. An address shared by all members is fine.
 pub(super) fn alone(picture: &Picture) -> Vec<Finding> {
     let [asked] = picture.closer.asked.as_slice() else { return Vec::new() };
     let urls = picture.members.iter().flat_map(|seen| seen.member.client_ur_ls.first());

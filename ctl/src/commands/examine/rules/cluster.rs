@@ -1,4 +1,4 @@
-//! Of all members together.
+//! Rules about the cluster as a whole.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::{
     finding,
 };
 
-/// Seconds by which clocks may differ: etcd warns from there on too.
+/// Tolerated clock skew in seconds, as in etcd.
 const DRIFT: f64 = 1.0;
 
 pub(super) fn leader(picture: &Picture) -> Vec<Finding> {

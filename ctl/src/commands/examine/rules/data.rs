@@ -1,4 +1,4 @@
-//! Of what is stored, and of who may read it.
+//! Rules about stored data and access to it.
 
 use super::{
     super::{Finding, Picture, Weight},
@@ -6,9 +6,9 @@ use super::{
 };
 use crate::print::{humanize, quote};
 
-/// Revisions that any cluster may keep.
+/// Histories with fewer revisions are not reported.
 const SHORT_HISTORY: i64 = 10_000;
-/// Bytes of a value: a third of what a request may have by default.
+/// Threshold for a large value, in bytes: a third of the default request limit.
 const LARGE: u64 = 512 << 10;
 /// Changes a second.
 const HOT: f64 = 50.0;

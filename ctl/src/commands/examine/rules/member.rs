@@ -1,4 +1,4 @@
-//! Of one member each.
+//! Rules about individual members.
 
 use super::{
     super::{Finding, Picture, Seen, Weight, name},
@@ -6,16 +6,16 @@ use super::{
 };
 use crate::print::humanize;
 
-/// Entries that a member may be behind without being told to be: a burst of writes between two answers.
+/// Tolerated lag in entries, allowing for a write burst between two responses.
 const LAG: u64 = 1_000;
-/// Of the quota, in percent, from which on there is something to do.
+/// Quota usage, in percent, that requires action.
 const FULL: i64 = 80;
-/// Of so many writes to the log the slowest hundredth says something.
+/// Minimum log syncs for a meaningful 99th percentile.
 const WRITES: f64 = 100.0;
-/// Seconds that the slowest hundredth may take: what etcd asks of a disk, and where heartbeats begin to suffer.
+/// etcd's recommended p99 sync latency, in seconds. Above `TOO_SLOW`, heartbeats suffer.
 const SLOW: f64 = 0.01;
 const TOO_SLOW: f64 = 0.1;
-/// Of the file system, in percent.
+/// Minimum free disk space, in percent.
 const FREE: f64 = 10.0;
 const DAY: i64 = 86_400;
 
@@ -106,7 +106,7 @@ pub(super) fn quota(picture: &Picture) -> Vec<Finding> {
     })
 }
 
-/// What it says itself. Alarms and a missing leader are told of once, not by each member.
+/// Reports a member's own errors, except alarms and a missing leader, which are reported once per cluster.
 pub(super) fn complaints(picture: &Picture) -> Vec<Finding> {
     let of = |seen: &Seen| {
         let errors = seen.status.as_ref().map(|status| status.errors.clone()).unwrap_or_default();
@@ -156,7 +156,8 @@ pub(super) fn disk_room(picture: &Picture) -> Vec<Finding> {
     })
 }
 
-/// A fraction of a short life must be left, so that one which is renewed in time is never told of.
+/// Reports expiring certificates. The threshold scales with lifetime, so short-lived ones renewed on time are not
+/// reported.
 pub(super) fn certificates(picture: &Picture) -> Vec<Finding> {
     let now = picture.closer.now;
     let of = |seen: &Seen| {

@@ -1,4 +1,4 @@
-//! What is to be said of a cluster. Each rule is a function of a picture, and says nothing of what it does not show.
+//! Diagnosis rules. Each is a pure function of the cluster report and ignores missing data.
 
 mod caller;
 mod cluster;
@@ -33,7 +33,7 @@ const RULES: &[Rule] = &[
     caller::unchecked,
 ];
 
-/// What matters most comes first.
+/// Returns all findings, most severe first.
 pub(in crate::commands) fn findings(picture: &Picture) -> Vec<Finding> {
     let mut found: Vec<_> = RULES.iter().flat_map(|rule| rule(picture)).collect();
     found.sort_by_key(|finding| finding.weight);
