@@ -1,4 +1,4 @@
-//! The body of a request, between the connection and whoever reads it.
+//! Passes a request body from the connection to its handler.
 
 use std::{
     cell::RefCell,
@@ -10,7 +10,8 @@ use std::{
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
-/// The body of a request. Any task of the connection's thread may read it; the client sends more as it is read, or once it is dropped.
+/// A request body, readable by any task on the connection's thread. Reading or dropping it reopens the flow-control
+/// window.
 pub struct Incoming(Rc<RefCell<Inbox>>);
 
 /// The call was reset, or its connection ended, before all of its body had come.
@@ -18,18 +19,18 @@ pub struct Incoming(Rc<RefCell<Inbox>>);
 #[error("the call ended before its request did")]
 pub struct Cancelled;
 
-/// The connection's end of it.
+/// The connection's half of a body.
 pub(crate) struct Feed(Rc<RefCell<Inbox>>);
 
 struct Inbox {
-    /// In one piece, so that a million frames of one byte take a million bytes.
+    /// One contiguous buffer, so that tiny frames add no memory overhead.
     unread: Vec<u8>,
     end: Option<Result<(), Cancelled>>,
     reader: Option<Waker>,
     stream: Waker,
 }
 
-/// `stream` is woken when there is less that is unread.
+/// Creates a body. `stream` is woken when data is consumed.
 pub(crate) fn open(stream: Waker) -> (Feed, Incoming) {
     let inbox = Rc::new(RefCell::new(Inbox { unread: Vec::new(), end: None, reader: None, stream }));
     (Feed(Rc::clone(&inbox)), Incoming(inbox))
@@ -69,7 +70,7 @@ impl Body for Incoming {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cancelled>>> {
         let mut inbox = self.0.borrow_mut();
         if !inbox.unread.is_empty() {
-            // A stream looks after its windows whenever it was polled.
+            // No wake is needed if the stream itself is polling: it updates its windows after every poll.
             if !inbox.stream.will_wake(cx.waker()) {
                 inbox.stream.wake_by_ref();
             }

@@ -1,4 +1,4 @@
-//! A connection without its socket and its clock: how streams begin, go on and end (RFC 9113, 5.1).
+//! The connection state machine and stream lifecycle (RFC 9113, 5.1), without I/O or timers.
 
 use std::task::Context;
 
@@ -15,7 +15,7 @@ use crate::{
     window::{self, Window},
 };
 
-/// The ping behind the first GOAWAY.
+/// Payload of the ping that follows the first GOAWAY.
 const PARTING: &[u8] = b"farewell";
 
 pub(crate) struct Connection<F, R: Answer> {
@@ -26,14 +26,14 @@ pub(crate) struct Connection<F, R: Answer> {
     window: Window,
     /// The highest stream that the client has opened.
     newest: u32,
-    /// The highest that was reset here. What comes for closed streams up to it may have been on its way, and is dropped.
+    /// The highest stream reset locally. Frames for closed streams up to it may have been in flight, and are ignored.
     forgiven: u32,
     parting: Parting,
     error_resets: usize,
     pending_resets: usize,
 }
 
-/// RFC 9113, 6.8: calls that were on their way when the client was told are still taken.
+/// Graceful shutdown state. Calls sent before the client saw GOAWAY are still accepted (RFC 9113, 6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Parting {
     No,
@@ -58,7 +58,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         Self { limits, call, streams, out, window, newest: 0, forgiven: 0, parting, error_resets: 0, pending_resets: 0 }
     }
 
-    /// A whole block of headers.
+    /// Handles a complete header block.
     pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
         demand(id % 2 == 1, Code::Protocol, "a stream that is the server's to open")?;
         if id <= self.newest {
@@ -94,7 +94,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         if ends { self.data(id, &[], 0, true) } else { Ok(()) }
     }
 
-    /// `counted`: bytes with their padding.
+    /// Handles a DATA frame. `counted` is its length including padding.
     pub(crate) fn data(&mut self, id: u32, data: &[u8], counted: usize, ends: bool) -> Result<()> {
         self.was_opened(id)?;
         demand(self.window.admit(counted), Code::FlowControl, "more data than the window admits")?;
@@ -121,7 +121,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         demand(self.pending_resets <= self.limits.pending_resets, Code::EnhanceYourCalm, "too_many_resets")
     }
 
-    /// The client takes so many more bytes of a stream, or (0) of all.
+    /// Handles a WINDOW_UPDATE for a stream, or for the connection if `id` is 0.
     pub(crate) fn grant(&mut self, id: u32, bytes: u32) -> Result<()> {
         if id == 0 {
             self.out.window += i64::from(bytes);
@@ -154,7 +154,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         demand(id % 2 == 1 && id <= self.newest, Code::Protocol, "a frame of a stream that was never opened")
     }
 
-    /// An error of one stream (RFC 9113, 5.4.2).
+    /// Raises a stream error (RFC 9113, 5.4.2).
     fn refuse(&mut self, id: u32, code: Code) -> Result<()> {
         self.reset(id, code);
         self.error_resets += 1;
@@ -171,7 +171,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         self.streams.remove(id).inspect(|stream| self.window.free(stream.inward.held))
     }
 
-    /// Polls the streams whose turn it is, as long as it `may`.
+    /// Polls ready streams while `may` returns true.
     pub(crate) fn run(&mut self, mut may: impl FnMut(&Output) -> bool) {
         while may(&self.out)
             && let Some(slot) = self.streams.next(self.out.room() > 0)
@@ -196,7 +196,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         self.out.window_update(0, self.window.update());
     }
 
-    /// Tells the client to begin nothing more.
+    /// Starts a graceful shutdown.
     pub(crate) fn part(&mut self) {
         self.parting = Parting::Announced;
         self.out.go_away(LARGEST, Code::NoError, "");
@@ -214,7 +214,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         matches!(self.parting, Parting::Behind(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
     }
 
-    /// Drops all calls. What is left to be written, with a last word if there is one.
+    /// Drops all calls and returns the unwritten output, with a GOAWAY if `why` is set.
     pub(crate) fn end(mut self, why: Option<(Code, &str)>) -> Output {
         if let Some((code, words)) = why {
             self.out.go_away(if let Parting::Behind(last) = self.parting { last } else { self.newest }, code, words);

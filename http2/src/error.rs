@@ -1,6 +1,6 @@
-//! Why a stream or a connection ends before its time.
+//! Stream and connection errors.
 
-/// The error codes that a server has use for (RFC 9113, 7).
+/// The error codes that a server sends (RFC 9113, 7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     NoError = 0,
@@ -14,19 +14,19 @@ pub enum Code {
     EnhanceYourCalm = 11,
 }
 
-/// Why a connection did not end in order.
+/// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The client was sent away, with this code and these words.
+    /// The server sent GOAWAY with this code and debug data.
     #[error("the client was sent away: {1} ({0:?})")]
     SentAway(Code, &'static str),
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// A connection error unless it holds (RFC 9113, 5.4.1).
+/// Returns a connection error unless `holds` is true (RFC 9113, 5.4.1).
 pub(crate) fn demand(holds: bool, code: Code, otherwise: &'static str) -> Result<()> {
     if holds { Ok(()) } else { Err(Error::SentAway(code, otherwise)) }
 }

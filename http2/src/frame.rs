@@ -1,13 +1,13 @@
-//! Frames (RFC 9113, 4 and 6), and what can be said against one without knowing any other.
+//! Frame layout and stateless validation (RFC 9113, 4 and 6).
 
 use crate::error::{Code, Result, demand};
 
-/// What a client says first (RFC 9113, 3.4).
+/// The client connection preface (RFC 9113, 3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of a frame's head.
+/// Size of a frame header in bytes.
 pub(crate) const HEAD: usize = 9;
-/// The largest payload that everybody takes. This side takes no more, and sends no more.
+/// The payload size that all peers must accept, and this server's limit in both directions.
 pub(crate) const MAX_PAYLOAD: usize = 16_384;
 /// Stream identifiers and windows have 31 bits.
 pub(crate) const LARGEST: u32 = u32::MAX >> 1;
@@ -51,7 +51,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// None: there are too few bytes yet.
+    /// Parses a frame header, or returns `None` if it is incomplete.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD>()?;
         Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream: number(&stream) })
@@ -85,7 +85,7 @@ impl Head {
         demand(sized && length <= MAX_PAYLOAD, Code::FrameSize, "a frame of a wrong size")
     }
 
-    /// Of DATA and HEADERS.
+    /// Strips the padding from a DATA or HEADERS payload.
     pub(crate) fn unpadded(self, payload: &[u8]) -> Result<&[u8]> {
         if !self.has(flag::PADDED) {
             return Ok(payload);

@@ -1,4 +1,4 @@
-//! A connection as a function of bytes alone, for `make fuzz`.
+//! Drives a connection deterministically from bytes, for `make fuzz`.
 
 use std::{collections::BTreeSet, future::ready};
 
@@ -23,24 +23,24 @@ const LIMITS: Limits = Limits {
     keepalive_timeout: std::time::Duration::ZERO,
 };
 
-/// Frames for a server that echoes, each as kind, flags, stream, length and payload, in one byte but for the last. However they are
-/// cut, it says the same; and that is whole frames, with nothing on a stream behind its end.
+/// Sends frames to an echo server. Each is encoded as one byte each of kind, flags, stream and length, then the
+/// payload.
 ///
 /// # Panics
-/// If not.
+/// Panics if the output depends on how the input is split, has an invalid frame, or continues a stream after its end.
 pub fn frames(mut input: &[u8]) {
     let mut turns = vec![[PREFACE, &Head { length: 0, kind: kind::SETTINGS, flags: 0, stream: 0 }.bytes()].concat()];
     while let Some(&[kind, flags, stream, length]) = input.split_off(..4)
         && let Some(payload) = input.split_off(..usize::from(length))
     {
-        // Two spare bits: the server has a turn in front of it; it is 64 times as long.
+        // Spare bits of `kind`: 0x80 runs the server before this frame, and 0x40 repeats the payload 64 times.
         turns.extend((kind & 0x80 != 0).then(Vec::new));
         let payload = payload.repeat(if kind & 0x40 != 0 { 64 } else { 1 });
         let head = Head { length: payload.len(), kind: kind & 0x0f, flags, stream: stream.into() };
         turns.last_mut().expect("there is a first one").extend([&head.bytes()[..], &payload].concat());
     }
     let (whole, cut) = (converse(&turns, usize::MAX), converse(&turns, 7));
-    // Settings that come together are heeded together, which may change the order of what was waiting for them.
+    // SETTINGS frames in one read are applied together, which can reorder blocked output.
     assert!(whole == cut || check(&whole).max(check(&cut)) > 2, "it matters how bytes are cut");
     check(&whole);
 }
@@ -66,7 +66,7 @@ fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
     receiver.connection.end(None).unwritten().to_vec()
 }
 
-/// How many frames of settings there are.
+/// Validates the output and returns its number of SETTINGS frames.
 fn check(mut said: &[u8]) -> usize {
     let (mut ended, mut settings) = (BTreeSet::new(), 0);
     while !said.is_empty() {

@@ -1,4 +1,4 @@
-//! What waits to be written, and how much more the client takes.
+//! The write buffer and send windows.
 
 use http::{HeaderMap, StatusCode};
 
@@ -9,21 +9,21 @@ use crate::{
     window,
 };
 
-/// Bodies fill the buffer up to here: enough that the fixed cost of a write is nothing.
+/// Body data fills the buffer up to this size, which amortizes the cost of a write.
 const ROOM: usize = 128 << 10;
-/// Only answers to what the client sends fill it further. From here on it is not read from.
+/// Only replies to client frames fill the buffer past `ROOM`. At this size, reading stops.
 const CLOGGED: usize = ROOM + (64 << 10);
-/// A buffer of at most this size is kept for the next turn; idle connections are many.
+/// Buffer capacity kept between turns. Small, because idle connections are numerous.
 const KEPT: usize = 4 << 10;
 
 pub(crate) struct Output {
     bytes: Vec<u8>,
-    /// Of them, what the socket has taken.
+    /// Length of the prefix of `bytes` already written to the socket.
     written: usize,
     pub(crate) encoder: Encoder,
-    /// What the client takes of all streams together.
+    /// The connection's send window.
     pub(crate) window: i64,
-    /// And of each, beside what it has said of that one.
+    /// Each stream's send window before its own updates.
     pub(crate) initial_window: i64,
 }
 
@@ -91,7 +91,7 @@ impl Output {
         &self.bytes[self.written..]
     }
 
-    /// Whether all that waits is the answer to one ping.
+    /// Returns whether the buffer holds only one PING acknowledgement.
     pub(crate) fn is_lone_pong(&self) -> bool {
         let is_pong = |head: Head| head.kind == kind::PING && head.has(flag::ACK);
         self.written == 0 && self.bytes.len() == HEAD + 8 && Head::read(&self.bytes).is_some_and(is_pong)

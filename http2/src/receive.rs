@@ -1,4 +1,4 @@
-//! From bytes, cut anywhere, to what a connection has to know.
+//! Reassembles frames from a byte stream and dispatches them to the connection.
 
 use http::Request;
 
@@ -12,15 +12,15 @@ use crate::{
     stream::Answer,
 };
 
-/// Frames that a block of headers may have beyond those that the largest one needs (CVE-2024-27316).
+/// Extra frames allowed per header block, beyond those needed for the maximum size (CVE-2024-27316).
 const SPARE_FRAMES: usize = 5;
 
 pub(crate) struct Receiver<F, R: Answer> {
     pub(crate) connection: Connection<F, R>,
-    /// What is still to come of it.
+    /// The part of the preface not yet received.
     preface: &'static [u8],
     has_settings: bool,
-    /// The beginning of a frame.
+    /// An incomplete frame.
     partial: Vec<u8>,
     unended: Option<Block>,
     decoder: Decoder,
@@ -39,7 +39,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
         Self { connection, preface: PREFACE, has_settings: false, partial, unended: None, decoder }
     }
 
-    /// After an error nothing more may be given.
+    /// Processes input. Must not be called again after an error.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
         let seen = ..self.preface.len().min(bytes.len());
         demand(self.preface.split_off(seen) == bytes.split_off(seen), Code::Protocol, "this is not HTTP/2")?;
@@ -59,7 +59,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
                 self.frame(&whole)?;
             }
         }
-        // Once for all settings that came, for it walks over every stream.
+        // Run once per read, not per SETTINGS frame, because it visits every stream.
         if self.connection.out.initial_window > initial_window { self.connection.widen() } else { Ok(()) }
     }
 
@@ -85,7 +85,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
             kind::PING if head.has(flag::ACK) => connection.pong(payload),
             kind::PING => connection.out.frame(kind::PING, flag::ACK, 0, payload),
             kind::WINDOW_UPDATE => connection.grant(head.stream, frame::number(payload))?,
-            // A client that says GOAWAY closes the connection when it is done; what is not known is dropped (RFC 9113, 5.5).
+            // Ignore GOAWAY (the client will close the connection) and unknown frame types (RFC 9113, 5.5).
             _ => {}
         }
         Ok(())
@@ -111,7 +111,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
         Ok(())
     }
 
-    /// Every block is decoded, whatever becomes of its stream: it may change the table.
+    /// Decodes a header block, even for a rejected stream, because it may change the table.
     fn block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
         let mut fields = Fields::new(self.connection.limits.header_bytes);
         let decoded = self.decoder.decode(bytes, |field| fields.add(field));
@@ -142,7 +142,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
     }
 }
 
-/// Bytes of the frame that begins so, as far as that is known.
+/// Returns the frame's total size, or the header size if the header is incomplete.
 fn needed(beginning: &[u8]) -> Result<usize> {
     Head::read(beginning).map_or(Ok(HEAD), |head| head.check().map(|()| HEAD + head.length))
 }

@@ -1,4 +1,4 @@
-//! From fields to a request, if they make one (RFC 9113, 8.1 to 8.3).
+//! Validates header fields and builds a request (RFC 9113, 8.1 to 8.3).
 
 use http::{
     HeaderMap, Method, Request, Uri, Version,
@@ -8,10 +8,10 @@ use http::{
 
 use crate::hpack::{Field, Meaning};
 
-/// Headers that are so many times too large are not read to their end: a few bytes can name a long entry of the table again and again.
+/// Decoding stops at this multiple of the size limit, because a few bytes can repeat a long table entry many times.
 const HOPELESS: usize = 16;
 
-/// Why they make none.
+/// Why a request is rejected.
 pub(crate) enum Refusal {
     Malformed,
     TooLarge,
@@ -34,7 +34,7 @@ impl Fields {
         Self { method: None, target, headers, size: 0, most: most as usize, refusal: None, grpc_only: false }
     }
 
-    /// None: no more of them.
+    /// Adds a field. Returns `None` to abort decoding.
     pub(crate) fn add(&mut self, field: &Field) -> Option<()> {
         self.size += field.size;
         if self.size > self.most {
@@ -47,7 +47,7 @@ impl Fields {
                 self.grpc_only = true;
                 true
             }
-            // The others stand in front, each once.
+            // Pseudo-headers must come first, each once.
             Some(_) if !self.headers.is_empty() => false,
             Some(Meaning::Method(method)) => self.method.replace(method.clone()).is_none(),
             Some(Meaning::Scheme(scheme)) => self.target.scheme.replace(scheme.clone()).is_none(),
@@ -70,7 +70,7 @@ impl Fields {
             )
     }
 
-    /// The request, and how long it says that its body is.
+    /// Returns the request and its declared content length.
     pub(crate) fn request(self) -> Result<(Request<()>, Option<u64>), Refusal> {
         match self.refusal {
             Some(refusal) => Err(refusal),

@@ -1,4 +1,4 @@
-//! One call: its request on the way in, its handler, its response on the way out.
+//! One call: its request, handler and response.
 
 use std::{
     pin::Pin,
@@ -17,10 +17,10 @@ use crate::{
     window::Window,
 };
 
-/// Chunks that one response may give before the others have their turn.
+/// Chunks that a response may produce before yielding to other streams.
 const CHUNKS_A_TURN: usize = 64;
 
-/// A response to come.
+/// A response future.
 pub(crate) trait Answer: Future<Output = Response<Self::Body>> + Unpin {
     type Body: Body<Data = Bytes> + Unpin;
 }
@@ -42,27 +42,27 @@ pub(crate) struct Stream<R: Answer> {
 
 enum Stage<R: Answer> {
     Asked(R),
-    /// The body is polled when its last chunk has left, so a client that does not read stops its handler.
+    /// The body is polled only after the previous chunk is sent, which applies backpressure to the handler.
     Answering(R::Body, Bytes),
 }
 
-/// How far a response got.
+/// The result of polling a stream.
 pub(crate) enum Progress {
-    /// For its handler or its own window, either of which wakes it.
+    /// Waiting to be woken by its handler or its own window.
     Waits,
-    /// The connection takes no more now.
+    /// The connection's window or buffer is full.
     Blocked,
     Done,
     Failed,
 }
 
-/// The request's side of a stream.
+/// The receive half of a stream.
 pub(crate) struct Inward {
     feed: Feed,
     window: Window,
     /// Bytes that came and still count against the windows.
     pub(crate) held: usize,
-    /// Bytes to come, if the request said so.
+    /// Remaining bytes, if the request has a content length.
     announced: Option<u64>,
 }
 
@@ -75,7 +75,7 @@ impl Inward {
         self.feed.has_ended()
     }
 
-    /// `counted`: bytes with their padding. The error is one of the stream.
+    /// Receives data, or returns a stream error. `counted` includes padding.
     pub(crate) fn take(&mut self, data: &[u8], counted: usize, ends: bool) -> Result<(), Code> {
         self.held += counted;
         if self.has_ended() {
@@ -106,13 +106,13 @@ impl<R: Answer> Stream<R> {
         matches!(&self.stage, Stage::Answering(_, chunk) if !chunk.is_empty())
     }
 
-    /// False: its window would be larger than any may be.
+    /// Grows the send window. Returns false if it overflows.
     pub(crate) fn grant(&mut self, bytes: u32, out: &Output) -> bool {
         self.credit += i64::from(bytes);
         self.credit + out.initial_window <= LARGEST.into()
     }
 
-    /// Lets the client send as much again as was read.
+    /// Returns consumed bytes to the receive windows.
     pub(crate) fn reopen(&mut self, connection: &mut Window, out: &mut Output) {
         let inward = &mut self.inward;
         let read = inward.held - inward.feed.unread();
@@ -135,7 +135,7 @@ impl<R: Answer> Stream<R> {
         Progress::Waits
     }
 
-    /// None: it goes on.
+    /// Advances the response. Returns `None` if it can continue immediately.
     fn step(&mut self, cx: &mut Context<'_>, out: &mut Output) -> Option<Progress> {
         match &mut self.stage {
             Stage::Asked(answer) => {
@@ -171,7 +171,7 @@ impl<R: Answer> Stream<R> {
                     chunk.advance(length);
                     return Some(if length == window { Progress::Waits } else { Progress::Blocked });
                 }
-                // Its memory goes now, and not with the next one, which may be hours away.
+                // Free the chunk now: the next one may be hours away.
                 *chunk = Bytes::new();
                 return ends.then_some(Progress::Done);
             }

@@ -1,7 +1,7 @@
-//! The open streams of a connection, and whose turn it is.
+//! Stores and schedules a connection's open streams.
 //!
-//! A stream has a slot, and a slot has a waker for as long as it is there: a call allocates none. A wake that was meant for an
-//! earlier stream of the slot polls the present one for nothing, which futures must bear.
+//! Each stream occupies a slot whose waker is reused, so calls allocate no waker. A wake meant for a slot's previous
+//! stream causes a spurious poll, which futures must tolerate.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,7 +12,7 @@ use std::{
     task::{Wake, Waker},
 };
 
-/// A connection without streams keeps no more slots than these.
+/// Maximum slots kept by an idle connection.
 const KEPT: usize = 128;
 
 pub(crate) struct Streams<T> {
@@ -20,7 +20,7 @@ pub(crate) struct Streams<T> {
     free: Vec<usize>,
     by_id: BTreeMap<u32, usize>,
     woken: Arc<Mutex<Woken>>,
-    /// Slots that wait for the connection to take more, each once.
+    /// Slots waiting for connection capacity, without duplicates.
     blocked: VecDeque<usize>,
 }
 
@@ -40,7 +40,7 @@ struct Woken {
 
 struct Bell {
     slot: usize,
-    /// The slot is among the woken.
+    /// Whether the slot is in the wake queue.
     rung: AtomicBool,
     woken: Arc<Mutex<Woken>>,
 }
@@ -78,7 +78,7 @@ impl<T> Streams<T> {
         self.by_id.len()
     }
 
-    /// It is made with its waker, and is woken.
+    /// Creates a stream with its slot's waker, and schedules it.
     pub(crate) fn insert(&mut self, id: u32, make: impl FnOnce(&Waker) -> T) {
         let slot = self.free.pop().unwrap_or(self.slots.len());
         if slot == self.slots.len() {
@@ -123,24 +123,24 @@ impl<T> Streams<T> {
         }
     }
 
-    /// The slot to poll next. `room`: the connection takes more.
+    /// Returns the next slot to poll. `room` is whether the connection can send more.
     pub(crate) fn next(&mut self, room: bool) -> Option<usize> {
         if room && let Some(slot) = self.blocked.pop_front() {
             self.slots[slot].is_blocked = false;
             return Some(slot);
         }
         let slot = lock(&self.woken).slots.pop_front()?;
-        // An exchange, so that the poll sees what was done by those who found it rung already.
+        // Swap rather than store, to synchronize with wakers that found the flag already set.
         self.slots[slot].bell.rung.swap(false, AcqRel);
         Some(slot)
     }
 
-    /// A turn begins: the connection need not be woken.
+    /// Starts a turn, during which the connection needs no waking.
     pub(crate) fn attend(&self) {
         lock(&self.woken).connection = None;
     }
 
-    /// It ends: the connection is woken as soon as there is a next one.
+    /// Ends a turn. The connection is woken as soon as a stream is ready.
     pub(crate) fn rest(&self, connection: &Waker, room: bool) {
         let mut woken = lock(&self.woken);
         if woken.slots.is_empty() && (!room || self.blocked.is_empty()) {

@@ -1,4 +1,4 @@
-//! A connection with its socket and its clock.
+//! Drives a connection's socket and timers.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,33 +26,33 @@ use crate::{
     stream::{Answer, Stream},
 };
 
-/// Reads, and polls of streams, until other connections have their turn.
+/// Limits on reads and stream polls before yielding to other connections.
 const READS_A_TURN: usize = 4;
 const POLLS_A_TURN: usize = 256;
 
-/// gRPC clients ping after nearly every response, to measure the link, and a write costs more than all else that a call needs. So
-/// while a response is to come, the answer to a ping waits for it, this long at most.
+/// Maximum time that a PING acknowledgement waits to share a write with a pending response. gRPC clients ping after
+/// nearly every response to measure the link, and writes dominate a call's cost.
 const PONG_WAITS: Duration = Duration::from_millis(10);
 
-/// How long a client may take to hear the last word and close its end.
+/// Time allowed for the client to read the final output and close.
 const GOODBYE: Duration = Duration::from_secs(1);
 
 /// The period over which the reset limits count.
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// What all connections of a thread read into.
+    /// Read buffer shared by the thread's connections.
     static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
 }
 
-/// Serves a connection, from its preface to its end. `call` answers each request; `open` is kept at the number of calls under way.
-/// Once `ending` is ready the client is told to go elsewhere, and what it has begun is finished.
+/// Serves a connection until it ends. `call` handles each request, and `open` tracks the number of active calls. When
+/// `ending` completes, sends GOAWAY and finishes the active calls.
 ///
 /// # Errors
-/// If the socket fails, or the client breaks the protocol, passes a limit or answers no ping.
+/// Fails on an I/O error, a protocol violation, an exceeded limit or a ping timeout.
 ///
 /// # Panics
-/// If a window of `limits` is out of its range.
+/// Panics if a window in `limits` is out of range.
 pub async fn serve<R, B>(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     limits: Limits,
@@ -81,7 +81,7 @@ where
     .await;
     let why = if let Err(Error::SentAway(code, words)) = &outcome { Some((*code, *words)) } else { None };
     let (out, mut socket) = (turns.receiver.connection.end(why), turns.socket);
-    // A socket that is closed over unread bytes resets the connection (RFC 1122, 4.2.2.13), and takes back what was sent.
+    // Drain the socket: closing it with unread data sends a reset (RFC 1122, 4.2.2.13), which can discard our output.
     let goodbye = async {
         socket.write_all(out.unwritten()).await?;
         socket.shutdown().await?;
@@ -94,11 +94,11 @@ where
 struct Turns<S, F, R: Answer> {
     socket: S,
     receiver: Receiver<F, R>,
-    /// Something was written that the socket may hold back (TLS does).
+    /// The socket may be buffering written data, as TLS does.
     unflushed: bool,
     heard: Instant,
     resets_since: Instant,
-    /// When the client was pinged, if it has said nothing since.
+    /// When the client was pinged, if nothing has been received since.
     pinged: Option<Instant>,
     silence: Timer,
     pong: Timer,
@@ -107,13 +107,13 @@ struct Turns<S, F, R: Answer> {
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Answer> Turns<S, F, R> {
     fn turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         self.receiver.connection.streams.attend();
-        // Also at the beginning, or calls that use up the runtime's budget in every turn would keep it from ever being written.
+        // Write first too, or calls that exhaust the runtime's budget on every turn would starve the output.
         _ = self.write(cx)?;
         if self.read(cx)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
         self.keep_alive(cx)?;
-        // Once there is no more room, what there is goes out before more is made.
+        // Once the output is full, write it before producing more.
         let (mut polls, had_room) = (0..POLLS_A_TURN, self.receiver.connection.out.room() > 0);
         self.receiver
             .connection
@@ -158,7 +158,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Answer
         })
     }
 
-    /// Ready when all has left.
+    /// Ready when all output is written and flushed.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Connection { out, streams, .. } = &mut self.receiver.connection;
         if out.is_lone_pong() && !self.unflushed && streams.newest().is_some_and(Stream::is_unanswered) {
@@ -195,11 +195,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Answer
     }
 }
 
-/// For times that move on with every call: one that runs is left to run, for to set it costs the runtime a system call.
+/// A timer for deadlines that move with every call. It is not reset while running, because that costs a system call.
 struct Timer(Option<Pin<Box<Sleep>>>);
 
 impl Timer {
-    /// Ready at `latest`, or at the time of an earlier poll.
+    /// Ready at `latest`, or at the deadline given to an earlier poll.
     fn poll(&mut self, cx: &mut Context<'_>, latest: Instant) -> Poll<()> {
         ready!(self.0.get_or_insert_with(|| Box::pin(sleep_until(latest))).as_mut().poll(cx));
         self.0 = None;

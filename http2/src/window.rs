@@ -1,12 +1,12 @@
-//! Flow control of what comes in (RFC 9113, 6.9).
+//! Inbound flow control (RFC 9113, 6.9).
 
-/// Every window, until somebody says otherwise.
+/// The default window size.
 pub(crate) const INITIAL: u32 = 65_535;
 
-/// What a client may still send, to one stream or to all.
+/// The receive window of a stream or connection.
 pub(crate) struct Window {
     open: usize,
-    /// Read or dropped here, which the client does not know yet.
+    /// Bytes consumed but not yet returned to the client.
     freed: usize,
 }
 
@@ -15,7 +15,7 @@ impl Window {
         Self { open: bytes as usize, freed: 0 }
     }
 
-    /// False: that is more than it may.
+    /// Deducts received bytes. Returns false if they exceed the window.
     pub(crate) fn admit(&mut self, bytes: usize) -> bool {
         self.open.checked_sub(bytes).map(|left| self.open = left).is_some()
     }
@@ -24,7 +24,8 @@ impl Window {
         self.freed += bytes;
     }
 
-    /// What the client is to be told now. The less it has left, the less is worth a frame, so it never waits for what is free.
+    /// Returns the WINDOW_UPDATE increment to send, if any. The threshold shrinks with the window, so the client never
+    /// waits for freed space.
     pub(crate) fn update(&mut self) -> Option<u32> {
         (self.freed > self.open / 2).then(|| {
             self.open += self.freed;

@@ -1,13 +1,12 @@
-//! Runs Conclave clusters on Kubernetes: begins them, and sees to it that they are what their resource asks for.
+//! Creates Conclave clusters on Kubernetes and reconciles them with their resources.
 //!
-//! The operator keeps nothing in memory that matters. It looks at everything anew, lets [`plan`] name one next step, takes
-//! that step, and looks again. So an operator that dies between two writes leaves what any other moment leaves, and whoever
-//! comes after it goes on from there.
+//! The operator keeps no essential state in memory. It observes a cluster, gets one step from [`plan`], executes it,
+//! and repeats. It can therefore crash between any two writes, and its successor continues from there.
 //!
-//! Whatever can lose data is decided in [`plan`], which is pure; `tests/model_checker.rs` walks through all that can happen
-//! to small clusters. Nothing around it takes a decision of its own: [`observe`] says in its words what there is, [`manifest`]
-//! makes what it asks for, [`certificates`] are made and exchanged, [`access`] is granted, [`control`] is the loop that carries it out, [`report`] tells
-//! people.
+//! Every decision that can lose data is made in [`plan`], which is pure; `tests/model_checker.rs` explores it
+//! exhaustively for small clusters. [`observe`] builds the planner's input, [`manifest`] builds objects,
+//! [`certificates`] issues and rotates certificates, [`access`] manages permissions, [`control`] runs the loop, and
+//! [`report`] builds the status.
 #![forbid(unsafe_code)]
 
 pub mod access;

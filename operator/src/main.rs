@@ -1,4 +1,4 @@
-//! `conclave-operator`: what runs beside the clusters, and shows what it would do.
+//! The `conclave-operator` binary, which runs the operator or prints its next steps.
 
 #![forbid(unsafe_code)]
 

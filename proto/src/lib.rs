@@ -1,10 +1,10 @@
-//! The wire: etcd's v3 packages, field for field, Conclave's own beside them, and what is sent to collectors of traces.
+//! Generated wire types for etcd's v3 API, Conclave's own APIs, and trace export.
 //!
-//! Nothing but generated types stands here. Names and numbers of etcd's messages are etcd 3.7's; every `bytes` field is
-//! a [`bytes::Bytes`], so that a decoded request shares the buffer it came in.
+//! Names and field numbers match etcd 3.7. Every `bytes` field is a [`bytes::Bytes`], so a decoded request shares its
+//! input buffer.
 //!
-//! The feature `client` adds tonic stubs (`etcdserverpb::kv_client` and so on); the server frames gRPC itself and needs
-//! none.
+//! The `client` feature adds tonic stubs, such as `etcdserverpb::kv_client`. The server frames gRPC itself and does not
+//! need them.
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
@@ -35,7 +35,7 @@ pub mod grpc {
         }
     }
 }
-/// OpenTelemetry's protocol, as far as spans of calls need it.
+/// The subset of the OpenTelemetry protocol needed to export request spans.
 pub mod otlp {
     include!(concat!(env!("OUT_DIR"), "/opentelemetry.proto.collector.trace.v1.rs"));
 }

@@ -1,4 +1,4 @@
-//! From a block of headers to its fields.
+//! Decodes header blocks.
 
 use std::collections::VecDeque;
 
@@ -18,8 +18,8 @@ impl Decoder {
         Self { table: VecDeque::new(), size: 0, capacity: TABLE_BYTES }
     }
 
-    /// Shows each field of a whole block (section 6). None: it cannot be read, and neither can any that follows; or `each` has
-    /// had enough.
+    /// Calls `each` for every field of a complete block (section 6). Returns `None` if the block is invalid or `each`
+    /// aborts; later blocks then cannot be decoded.
     pub(crate) fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&Field) -> Option<()>) -> Option<()> {
         while matches!(block.first(), Some(0x20..0x40)) {
             self.capacity = integer(&mut block, 5).filter(|capacity| *capacity <= TABLE_BYTES)?;
@@ -35,7 +35,7 @@ impl Decoder {
                     self.table.push_front(field);
                     self.evict();
                 }
-                // A new capacity stands at the beginning only (section 4.2).
+                // A table size update is allowed only at the start (section 4.2).
                 0x20..0x40 => return None,
                 ..0x20 => each(&self.literal(&mut block, 4)?)?,
             }
@@ -66,7 +66,7 @@ impl Decoder {
     }
 }
 
-/// Section 5.1, with a prefix of so many bits. Nothing here is as large as 2²⁸.
+/// Decodes an integer with a `bits`-bit prefix (section 5.1), up to about 2²⁸.
 pub(super) fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
     let full = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first()?) & full;

@@ -1,4 +1,4 @@
-//! From fields to a block of headers. Only the two that every gRPC response has are indexed; the rest is rare, and spelled out.
+//! Encodes header blocks. Only the two fields in every gRPC response are indexed; others are rare and sent as literals.
 
 use http::{HeaderMap, StatusCode};
 
@@ -11,7 +11,7 @@ const STATUS_OK: usize = 8;
 pub(crate) enum Encoder {
     /// Which of [`COMMON`] are in the client's table, newest first.
     Indexing(Vec<usize>),
-    /// The client wants a smaller table, and is yet to be told that there is none.
+    /// The client requested a smaller table. The next block must set the size to 0.
     Shrinking,
     Plain,
 }
@@ -62,7 +62,7 @@ impl Encoder {
     }
 }
 
-/// Section 5.1: behind `pattern`, with a prefix of so many bits.
+/// Encodes an integer with a `bits`-bit prefix after `pattern` (section 5.1).
 pub(super) fn integer(pattern: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
     let full = (1 << bits) - 1;
     out.push(pattern | value.min(full) as u8);

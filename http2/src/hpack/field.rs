@@ -1,4 +1,4 @@
-//! A header field, understood once: the tables hold it so, and a request that names it by its index parses nothing.
+//! A parsed header field. Tables store this form, so indexed fields need no parsing.
 
 use std::sync::LazyLock;
 
@@ -11,9 +11,9 @@ use http::{
 
 pub(crate) struct Field {
     pub(super) name: Bytes,
-    /// By RFC 7541, 4.1.
+    /// Size as defined in RFC 7541, 4.1.
     pub(crate) size: usize,
-    /// None: a request with it is malformed (RFC 9113, 8.2). It has its place in the table all the same.
+    /// `None` if the field makes a request malformed (RFC 9113, 8.2). It still occupies a table entry.
     pub(crate) meaning: Option<Meaning>,
 }
 
@@ -50,7 +50,7 @@ fn meaning(name: &[u8], value: Bytes) -> Option<Meaning> {
     })
 }
 
-/// What only HTTP/1 has (RFC 9113, 8.2.2).
+/// Returns whether this is a connection-specific HTTP/1 header (RFC 9113, 8.2.2).
 pub(super) fn is_of_connection(name: &HeaderName) -> bool {
     matches!(name.as_str(), "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade")
 }

@@ -1,8 +1,9 @@
-//! The Huffman code of RFC 7541, appendix B. It is canonical: codes count up by length and then by symbol, so their lengths say all.
+//! The Huffman code of RFC 7541, appendix B. It is canonical (ordered by length, then symbol), so the code lengths
+//! define it.
 
 use std::sync::LazyLock;
 
-/// Bits of the code of each byte, and of the end of a string.
+/// Code length in bits for each byte and for EOS.
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
     28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,
@@ -34,10 +35,10 @@ static RANKS: LazyLock<Vec<Rank>> = LazyLock::new(|| {
     (1..=30).filter_map(rank).collect()
 });
 
-/// None: it holds the end of a string, or is padded with anything but up to seven ones (section 5.2).
+/// Returns `None` if the input contains EOS, or its padding is not at most seven one bits (section 5.2).
 pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(coded.len() * 8 / 5);
-    // The bits that are next, from the top on, and how many.
+    // Left-aligned bit buffer and its length.
     let (mut ahead, mut held) = (0_u64, 0);
     loop {
         while held <= 56

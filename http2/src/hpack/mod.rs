@@ -11,7 +11,7 @@ pub(crate) use encode::Encoder;
 pub(crate) use field::{Field, Meaning};
 pub(crate) use mask::mask_authority;
 
-/// What a dynamic table may hold unless its reader says otherwise, in bytes as section 4.1 counts them.
+/// Default dynamic table size, in bytes as defined in section 4.1.
 const TABLE_BYTES: usize = 4_096;
 /// Index of the newest entry of a dynamic table.
 const FIRST_DYNAMIC: usize = field::STATIC_ENTRIES + 1;

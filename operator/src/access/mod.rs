@@ -1,15 +1,15 @@
-//! Who may do what with which keys: from `ConclaveUser`s to the users and roles of a cluster. Pure.
+//! Computes a cluster's users and roles from `ConclaveUser`s. Performs no I/O.
 //!
-//! Each user has one role, and the role says in its name that it is the operator's. Whoever has such a role goes when nobody asks for
-//! it any more; users and roles that people made otherwise are left alone.
+//! Each user has one role, whose name marks it as operator-managed. Such a user is deleted when its resource is gone;
+//! other users and roles are left alone.
 //!
 //! # Invariants
-//! - What is taken away goes before anything is given, and a user gets its role when that is complete.
-//! - Changes are found by comparing, so an operator that dies between two of them leaves what any other moment leaves.
-//! - The operator and the members keep their way in: both are known before the first check.
 //!
-//! # Not here
-//! Certificates, by which users are known (`certificates`). Who asks and changes a cluster (`members`).
+//! - A role's revocations precede its grants, and a user gets the role only once it is complete.
+//! - Changes come from comparing states, so the operator can crash between any two.
+//! - The operator's and members' users exist before authentication is enabled, so they keep access.
+//!
+//! User certificates are in `certificates`, and cluster requests in `members`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,49 +17,49 @@ use kube::ResourceExt;
 
 use crate::resource::{Access, Auth, ConclaveUser, Permission};
 
-/// The role that may do everything, and the user without whom no cluster checks rights. The operator is this one.
+/// The administrator role, and the user required to enable authentication. The operator connects as this user.
 pub const ROOT: &str = "root";
-/// Whoever has the key of a member can write its log, so less than everything would protect nothing. conclavectl in a Pod, and backups,
-/// are this one.
+/// The user for conclavectl in Pods and for backups. It has full access, because a member's key already allows writing
+/// the log.
 pub const MEMBERS: &str = "members";
-/// What names of our roles begin with.
+/// Name prefix of operator-managed roles.
 const OURS: &str = "conclave.dev/";
 
-/// Keys from the first on, below the second; see `authpb.Permission`.
+/// A key range with an exclusive end; see `authpb.Permission`.
 pub type Range = (Vec<u8>, Vec<u8>);
 
-/// What a role permits.
+/// A role's permissions.
 pub type Rights = BTreeMap<Range, Access>;
 
-/// What people ask for.
+/// The desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// Whether rights are checked. None: as it is.
+    /// Whether to enable authentication. `None` leaves it unchanged.
     pub checked: Option<bool>,
     pub users: BTreeMap<String, Rights>,
 }
 
-/// What a cluster has.
+/// The cluster's observed state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     pub checked: bool,
     /// All users, with their roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
-    /// Those of the operator.
+    /// Operator-managed roles.
     pub roles: BTreeMap<String, Rights>,
 }
 
-/// How a user stands with its cluster.
+/// A user's status in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The cluster knows it, and checks rights.
+    /// The user exists and authentication is enabled.
     Known,
-    /// Everybody may do everything there.
+    /// Authentication is disabled.
     Unchecked,
     NoCluster,
     /// The cluster is paused or hibernated, so changes are applied later.
     Suspended,
-    /// The cluster does not answer, or refuses.
+    /// The cluster is unreachable or rejected the request.
     Refused(String),
 }
 
@@ -67,7 +67,7 @@ pub enum Standing {
 pub enum Change {
     AddRole(String),
     DeleteRole(String),
-    /// Instead of what the role permits with the same range.
+    /// Replaces any permission for the same range.
     Permit {
         role: String,
         range: Range,
@@ -116,7 +116,7 @@ fn range(permission: &Permission) -> Range {
     if let Some(key) = &permission.key {
         return (key.clone().into_bytes(), Vec::new());
     }
-    // Texts have no byte 0xff, so the next text after all that begin so is one byte further.
+    // UTF-8 never contains 0xff, so incrementing the last byte cannot overflow.
     let mut end = permission.prefix.clone().unwrap_or_default().into_bytes();
     match end.pop() {
         Some(last) => {
@@ -135,7 +135,7 @@ pub fn is_ours(role: &str) -> bool {
     role.starts_with(OURS)
 }
 
-/// What is to be done, in this order.
+/// Returns the changes to apply, in order.
 #[must_use]
 pub fn changes(wanted: &Wanted, found: &Found) -> Vec<Change> {
     let mut changes = Vec::new();

@@ -1,4 +1,4 @@
-//! What is to be done next for a backup, from what became of its Pod.
+//! Decides a backup's next action from the state of its Pod.
 
 use k8s_openapi::{
     api::core::v1::{ContainerStateTerminated, Pod},
@@ -13,23 +13,23 @@ use crate::{
 };
 
 const ATTEMPTS: i32 = 5;
-/// After the first one that failed; each further pause is four times as long.
+/// Initial retry delay, multiplied by four after each failure.
 const FIRST_PAUSE_S: u64 = 15;
-/// A Pod that is deleted for longer is on a node that never comes back.
+/// A Pod that has been terminating for longer is assumed to be on a lost node.
 const LEAVES_S: u64 = 300;
-/// How long it may take to notice that there is a cluster by now.
+/// Poll interval while the cluster is missing or hibernated.
 const WITHOUT_CLUSTER_S: u64 = 30;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Next {
-    /// To be noted before anything else is done.
+    /// Must be written before the action is taken.
     pub status: BackupStatus,
     pub act: Act,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// A change will come.
+    /// Wait for the next change.
     Rest,
     LookAgain {
         after_s: u64,
@@ -40,7 +40,7 @@ pub enum Act {
     DeletePod,
 }
 
-/// `pod`: the one that works for it.
+/// Returns the next status and action. `pod` is the backup's Pod.
 #[must_use]
 pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Option<&Pod>, now_s: u64) -> Next {
     let mut old = backup.status.clone().unwrap_or_default();
@@ -74,7 +74,7 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
             Err(why) => failed(&why, ended_s(end)),
         },
         Some(end) => failed(&words(end), ended_s(end)),
-        // It was evicted, or took too long: that is pause enough.
+        // The Pod was evicted or timed out, so retry without further delay.
         None if is_over => {
             let status = pod.status.as_ref();
             failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated"), 0)
@@ -87,7 +87,7 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
     if old.phase.is_over() {
         return Next { status: old, act: Act::Rest };
     }
-    // Somebody took the Pod away while older backups were let go.
+    // The Pod was deleted during pruning, after the backup was stored.
     if old.name.is_some() {
         return succeeded(old, None);
     }
@@ -108,14 +108,14 @@ fn given_up(old: &BackupStatus, why: &str) -> BackupStatus {
     BackupStatus { phase: BackupPhase::Failed, message, ..old.clone() }
 }
 
-/// `pruned`: how it ended that older backups were let go, if that was asked for.
+/// `pruned` is the result of the prune container, if there was one.
 fn succeeded(status: BackupStatus, pruned: Option<&ContainerStateTerminated>) -> Next {
     let trouble = pruned.filter(|end| end.exit_code != 0);
     let message = trouble.map_or_else(String::new, |end| format!("cannot prune older backups: {}", words(end)));
     Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, act: Act::DeletePod }
 }
 
-/// What conclavectl says of a backup that is there: its manifest, of which this is a part.
+/// The relevant fields of the manifest that conclavectl reports.
 #[derive(Deserialize)]
 struct Manifest {
     name: String,
@@ -147,7 +147,7 @@ fn ended_s(end: &ContainerStateTerminated) -> u64 {
     end.finished_at.as_ref().map_or(0, seconds)
 }
 
-/// In one line.
+/// Returns the termination message on one line.
 fn words(end: &ContainerStateTerminated) -> String {
     let said: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
     if said.is_empty() { format!("exit code {}", end.exit_code) } else { said.join(" ") }

@@ -1,4 +1,4 @@
-//! When backups are due, and how many of those that were made are shown.
+//! Backup schedules and history limits.
 
 use std::cmp::Reverse;
 
@@ -16,8 +16,10 @@ use crate::resource::ConclaveBackup;
 pub struct Times(Cron);
 
 impl Times {
+    /// Parses a cron schedule.
+    ///
     /// # Errors
-    /// If it is no schedule, or one that never comes, in words.
+    /// Fails if it is invalid or never fires.
     pub fn read(schedule: &str) -> Result<Self, String> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
         let wrong = |error| format!("{schedule:?} is not minute, hour, day, month and weekday: {error}");
@@ -25,7 +27,7 @@ impl Times {
         times.after(0).map(|_| times).ok_or_else(|| "there is no such day".to_owned())
     }
 
-    /// The last time that has come since then. Those between are not made up for.
+    /// Returns the latest scheduled time after `since_s` that has passed. Earlier ones are skipped.
     #[must_use]
     pub fn due(&self, since_s: u64, now_s: u64) -> Option<u64> {
         seconds(&self.0.find_previous_occurrence(&time(now_s)?, true).ok()?).filter(|last_s| *last_s > since_s)
@@ -45,7 +47,7 @@ fn seconds(time: &DateTime<Utc>) -> Option<u64> {
     u64::try_from(time.timestamp()).ok()
 }
 
-/// The names of those that are finished and older than the last `limit` of them.
+/// Returns the names of finished backups, except the newest `limit`.
 #[must_use]
 pub fn surplus(backups: &[ConclaveBackup], limit: usize) -> Vec<String> {
     let is_over = |backup: &&ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_over());

@@ -1,4 +1,4 @@
-//! Who signs, and what is signed.
+//! Creates CAs and issues certificates.
 
 use std::{
     collections::BTreeSet,
@@ -14,23 +14,23 @@ use super::shown::Facts;
 use crate::access::{MEMBERS, ROOT};
 
 const DAY_S: u64 = 24 * 60 * 60;
-/// Clocks differ, and a certificate of the future would be refused.
+/// Certificates are backdated by this much to allow for clock skew.
 pub(super) const SKEW_S: u64 = 60 * 60;
-/// Clients may have it in files that nobody renews for them.
+/// CA lifetime. It is long because clients may keep the CA in files that are never updated.
 const AUTHORITY_S: u64 = 10 * 365 * DAY_S;
 
-/// A certificate, with those of authorities that lead to it, and its key; in PEM form.
+/// A certificate chain and its private key, in PEM format.
 #[derive(Clone)]
 pub(super) struct Pair {
     pub(super) certificate: String,
     pub(super) key: String,
 }
 
-/// For whom a certificate is.
+/// The subject of a certificate.
 pub(super) struct Subject<'n> {
-    /// Whose rights it gives where a cluster has users and no password comes with a call.
+    /// The user that a request without a password runs as, if auth is enabled.
     pub(super) name: &'n str,
-    /// None: it opens connections, and takes none.
+    /// `None` for a client-only certificate.
     pub(super) hosts: Option<BTreeSet<String>>,
     pub(super) lasts_s: u64,
 }
@@ -44,7 +44,7 @@ impl<'n> Subject<'n> {
         Self { name, hosts: None, lasts_s: 90 * DAY_S }
     }
 
-    /// It may do everything, and is made for one look.
+    /// A root identity, issued for a single reconciliation.
     pub(super) fn operator() -> Self {
         Self { name: ROOT, hosts: None, lasts_s: SKEW_S }
     }
@@ -57,7 +57,7 @@ pub(super) struct Authority {
 }
 
 impl Authority {
-    /// With a name that no other one has, so that certificates say who signed them.
+    /// Creates a CA with a unique name, so that a certificate's issuer name identifies its CA.
     pub(super) fn new(cluster: &str, now_s: u64) -> Result<Self, Error> {
         let (params, key) =
             (vouching(&format!("{cluster} {:016x}", rand::random::<u64>()), now_s), KeyPair::generate()?);
@@ -67,12 +67,13 @@ impl Authority {
 
     pub(super) fn read(pair: Pair) -> Option<Self> {
         let (facts, key) = (Facts::read(&pair.certificate)?, KeyPair::from_pem(&pair.key).ok()?);
-        // Of all parameters its name alone gets into what it signs.
+        // The name is the only parameter that appears in issued certificates.
         let issuer = Issuer::new(vouching(&facts.name, facts.begins_s), key);
         Some(Self { facts, issuer, pair })
     }
 
-    /// `former`: whoever trusts only that one finds in the chain that it vouches for this one.
+    /// Issues a certificate. If `former` is given, it cross-signs this CA in the chain, for peers that trust only
+    /// `former`.
     pub(super) fn sign(&self, subject: Subject<'_>, former: Option<&Self>, now_s: u64) -> Result<Pair, Error> {
         let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if subject.hosts.is_some() {
@@ -93,7 +94,7 @@ impl Authority {
     }
 }
 
-/// An authority's own certificate.
+/// Returns the parameters of a CA certificate.
 fn vouching(name: &str, now_s: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     set_common(&mut params, name, now_s, AUTHORITY_S);

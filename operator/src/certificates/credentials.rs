@@ -1,4 +1,4 @@
-//! What the operator shows to members, and whom it trusts.
+//! The operator's client certificate and trusted CAs.
 
 use super::{
     authority::{Pair, Subject},
@@ -12,13 +12,13 @@ use crate::{
     resource::TlsMode,
 };
 
-/// None: there is no TLS, or nothing to show yet, and then nobody who could be asked.
+/// Returns `None` if TLS is disabled, or if no certificate exists yet, in which case no member is running.
 #[must_use]
 pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
     let (trusted, Pair { certificate, key }) = match objects.cluster.spec.tls.mode {
         TlsMode::Disabled => return None,
         TlsMode::Secrets => of_a_client(objects)?,
-        // Whoever may not see the authority is a client.
+        // Without access to the CA, use the client certificate.
         TlsMode::Auto => signed(objects, now_s).or_else(|| of_a_client(objects))?,
     };
     Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).all_members() })
@@ -29,7 +29,7 @@ fn of_a_client(objects: &Objects) -> Option<(String, Pair)> {
     Some((text(secret, TRUSTED)?, Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? }))
 }
 
-/// By whom all members trust, whatever they have loaded by now.
+/// Issues a certificate from the CA that all members trust, whichever bundle they have loaded.
 fn signed(objects: &Objects, now_s: u64) -> Option<(String, Pair)> {
     let names = Names::of(&objects.cluster);
     let kept = Kept::read(objects.secret(&names.authority())?).ok()?;

@@ -1,4 +1,4 @@
-//! Which names and addresses members answer to.
+//! The host names and addresses in the member certificate.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -6,7 +6,7 @@ use kube::ResourceExt;
 
 use crate::{manifest::Names, resource::ConclaveCluster};
 
-/// All forms of each name that a client may use: with and without the namespace and the domain of the Kubernetes cluster.
+/// Returns every name that a client may use, with and without the namespace and the cluster domain.
 pub(super) fn hosts(cluster: &ConclaveCluster, domain: &str) -> BTreeSet<String> {
     let (service, peers) = (cluster.name_any(), Names::of(cluster).peers());
     let namespace = cluster.namespace().unwrap_or_default();
@@ -15,13 +15,13 @@ pub(super) fn hosts(cluster: &ConclaveCluster, domain: &str) -> BTreeSet<String>
         hosts.extend(["", ".svc", &format!(".svc.{domain}")].map(|end| format!("{name}.{namespace}{end}")));
     }
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    // As certificates are read, or each look would find another one.
+    // Normalize addresses as certificate parsing does, or every reconciliation would see a mismatch.
     let plain = |host: &String| host.parse::<IpAddr>().map_or_else(|_| host.clone(), |address| address.to_string());
     hosts.extend(cluster.spec.tls.hosts.iter().map(plain));
     hosts
 }
 
-/// The domain of the Kubernetes cluster, by the `resolv.conf` that every Pod of it has.
+/// Extracts the Kubernetes cluster domain from a Pod's `resolv.conf`.
 #[must_use]
 pub fn domain(resolv_conf: &str) -> &str {
     let searched = resolv_conf.lines().filter_map(|line| line.strip_prefix("search")).flat_map(str::split_whitespace);

@@ -1,4 +1,4 @@
-//! The Secret of the authority. Nobody but the operator needs it.
+//! The CA Secret, which only the operator needs.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ use crate::{
 
 const FORMER_CERTIFICATE: &str = "former.crt";
 const FORMER_KEY: &str = "former.key";
-/// Annotation: uid of the last operation that asked for another authority.
+/// Annotation holding the UID of the last operation that requested a CA rotation.
 const REQUEST: &str = "conclave.dev/request";
 
 pub(super) struct Kept {
-    /// Who is to sign.
+    /// The CA that should sign certificates.
     pub(super) wanted: Authority,
-    /// Who did, until nobody trusts it any more.
+    /// The previous CA, kept until it is no longer trusted.
     pub(super) former: Option<Authority>,
     pub(super) request: Option<String>,
 }
@@ -49,13 +49,13 @@ impl Kept {
         secret.annotations_mut().extend(self.request.clone().map(|uid| (REQUEST.to_owned(), uid)));
     }
 
-    /// Whom to trust where nothing says more.
+    /// Returns the default CA bundle.
     pub(super) fn trusted(&self) -> BTreeMap<plan::Authority, String> {
         let all = [Some(&self.wanted), self.former.as_ref()].into_iter().flatten();
         all.map(|one| (plan::Authority(one.facts.fingerprint), one.pair.certificate.clone())).collect()
     }
 
-    /// Whether its key signed this one, and can sign another one.
+    /// Returns whether the key of the CA that issued `shown` is still available.
     pub(super) fn has_signed(&self, shown: &Facts) -> bool {
         self.is_former(shown) || self.wanted.facts.name == shown.issuer
     }
@@ -64,7 +64,7 @@ impl Kept {
         self.former.as_ref().is_some_and(|former| former.facts.name == shown.issuer)
     }
 
-    /// `like`: by whoever signed that one.
+    /// Issues a certificate, from the same CA as `like` if that is given.
     pub(super) fn sign(&self, subject: Subject<'_>, like: Option<&Facts>, now_s: u64) -> Result<Pair, rcgen::Error> {
         match &self.former {
             Some(former) if like.is_some_and(|like| self.is_former(like)) => former.sign(subject, None, now_s),

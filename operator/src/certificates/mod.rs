@@ -1,22 +1,22 @@
-//! Certificates: an authority for each cluster, what it signs, and how another one takes its place.
+//! Manages each cluster's CA, the certificates it issues, and CA rotation.
 //!
-//! All of it stands in three Secrets, and [`next`] names the one that is to be written next. An operator that dies between two
-//! writes leaves what any other moment leaves.
+//! All state is in three Secrets, and [`next`] returns the next one to write. The operator can safely crash between any
+//! two writes.
 //!
-//! One authority vouches for members and clients alike. What keeps clients away from the port of members is a name that only
-//! members' certificates have, and that their servers ask for (`--peer-cert-allowed-hostname`). Two authorities would do the same
-//! with twice the Secrets and twice the rotations, and the name counts as well where somebody else signs.
+//! One CA signs for both members and clients. The peer port rejects clients by requiring a name that only member
+//! certificates have (`--peer-cert-allowed-hostname`). Separate CAs would double the Secrets and rotations, and the
+//! name check also works with an external issuer.
 //!
 //! # Invariants
-//! - *Nobody distrusts anybody at any moment* ([`rotate`](crate::plan::rotate)). For clients, which nobody can ask what they have
-//!   read, a new authority is vouched for by the old one, and the old one is forgotten only after the time that they were given.
-//! - *The operator depends on no certificate that it would have to renew.* It signs its own for each look, and trusts whom the
-//!   members are to trust.
-//! - *Keys stay in Secrets*: types that hold one cannot be printed.
-//! - A certificate is renewed when a third of its time is left. Servers read their files anew, so no Pod is touched.
 //!
-//! # Not here
-//! Who writes Secrets and asks members (`control`). What a Pod does with them (`manifest`).
+//! - *Mutual trust is never interrupted* ([`rotate`](crate::plan::rotate)). The operator cannot query which CAs clients
+//!   have loaded, so the old CA cross-signs the new one and is removed only after a grace period.
+//! - *The operator depends on no certificate that it would have to renew.* It issues its own for each reconciliation,
+//!   and trusts the members' CA bundle.
+//! - *Keys stay in Secrets*: types that hold one cannot be printed.
+//! - A certificate is renewed when a third of its lifetime remains. Servers reload their files, so no Pod restarts.
+//!
+//! `control` writes the Secrets and queries members. `manifest` mounts the Secrets in Pods.
 
 mod authority;
 mod credentials;
@@ -31,7 +31,7 @@ pub use hosts::domain;
 pub use next::{Next, Standing, next};
 pub use request::progress_of;
 
-/// Something in a Secret that no operator wrote, or a Secret that is not there.
+/// A Secret is missing or has invalid contents.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
     #[error("Secret {0} holds no valid CA; delete it, and the operator rotates to a new CA without downtime")]

@@ -1,4 +1,4 @@
-//! Which Secret is to be written next. Rules are asked in order, and the first that has something to say decides.
+//! Chooses the next Secret to write. The first rule that applies wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,28 +22,28 @@ use crate::{
 };
 
 pub enum Next {
-    /// Fails if it has changed since it was read, or is there and was not.
+    /// Write this Secret. The write fails if the Secret was changed or created since it was read.
     Write { secret: Box<Secret>, why: &'static str },
-    /// All members, for what they have loaded.
+    /// Query all members for the certificates they have loaded.
     Ask,
-    /// Nothing is to be written.
+    /// No write is needed.
     Rest(Standing),
 }
 
-/// How certificates stand.
+/// The status of a cluster's certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     Valid {
         until_s: u64,
     },
-    /// Another authority takes over, and waits for this.
+    /// A CA rotation is waiting for the described event.
     Rotating(String),
 }
 
-/// `loaded`: what the members say, if they were asked since the last write.
+/// Returns the next action. `loaded` holds the members' responses, if they were queried since the last write.
 ///
 /// # Errors
-/// If a person has to do something about a Secret.
+/// Fails if a Secret needs manual intervention.
 pub fn next(
     objects: &Objects,
     domain: &str,
@@ -87,7 +87,7 @@ struct Look<'a> {
 }
 
 impl Look<'_> {
-    /// The Secret of members, as it begins.
+    /// Returns an empty member Secret.
     fn members(&self) -> Secret {
         manifest::secret(&self.objects.cluster, Names::of(&self.objects.cluster).members_secret())
     }
@@ -98,7 +98,7 @@ impl Look<'_> {
 
     fn renew(&self, members: &Shown) -> Result<Option<Next>, Unusable> {
         let is_right = !members.facts.is_due(self.now_s) && members.is_for(&self.hosts);
-        // Where the key is gone, another authority takes over and makes it anew in any case.
+        // If the CA key is gone, the rotation to a new CA reissues the certificate anyway.
         if is_right || !self.kept.has_signed(&members.facts) {
             return Ok(None);
         }
@@ -106,8 +106,7 @@ impl Look<'_> {
         Ok(Some(self.show(self.members(), &members.trusted, &pair, "renewed the member certificate")))
     }
 
-    /// Clients trust whom members trust, and show what the same authority signed: the certificate of everybody, and those of one user
-    /// each.
+    /// Updates the shared client Secret and the per-user Secrets to use the members' CA bundle and issuer.
     fn follow(&self, members: &Shown) -> Result<Option<Next>, Unusable> {
         let cluster = &self.objects.cluster;
         let everybody = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
@@ -167,7 +166,7 @@ impl Look<'_> {
         })
     }
 
-    /// Another authority, if it is time or somebody asks for it.
+    /// Starts a CA rotation if one is due or requested.
     fn begin(self, members: &Shown) -> Result<Next, Unusable> {
         let Kept { wanted: former, request: last, .. } = self.kept;
         let request = request::next(&self.objects.operations, last.as_deref());
@@ -202,7 +201,7 @@ fn keep(objects: &Objects, kept: &Kept, why: &'static str) -> Next {
     write(objects, empty, why, |secret| kept.write(secret))
 }
 
-/// `empty`: what it is if there is none. What others have put on one, as labels, stays.
+/// Updates the Secret, starting from `empty` if it does not exist. Preserves other metadata, such as labels.
 fn write(objects: &Objects, empty: Secret, why: &'static str, fill: impl FnOnce(&mut Secret)) -> Next {
     let mut secret = objects.secret(&empty.name_any()).cloned().unwrap_or(empty);
     fill(&mut secret);

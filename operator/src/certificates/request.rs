@@ -1,4 +1,4 @@
-//! People who want another authority.
+//! Handles requests for CA rotation.
 
 use kube::ResourceExt;
 
@@ -9,10 +9,10 @@ use crate::{
     resource::{ConclaveOperation, OperationStatus, Phase, RotateAuthority, Task, TlsMode},
 };
 
-/// How long clients are given where nobody has said so.
+/// Default grace period for clients.
 const UNASKED_S: u64 = 24 * 60 * 60;
 
-/// Requests with their uids that are not over.
+/// Returns the unfinished requests with their UIDs.
 fn open(operations: &[ConclaveOperation]) -> impl Iterator<Item = (String, &ConclaveOperation, &RotateAuthority)> {
     operations.iter().filter_map(|operation| {
         let Task::RotateAuthority(asked) = &operation.spec.task else { return None };
@@ -21,7 +21,7 @@ fn open(operations: &[ConclaveOperation]) -> impl Iterator<Item = (String, &Conc
     })
 }
 
-/// The uid of the one that comes next. None as long as nobody has said that the last one is over.
+/// Returns the UID of the next request, or `None` until `last` is marked as finished.
 pub(super) fn next(operations: &[ConclaveOperation], last: Option<&str>) -> Option<String> {
     if open(operations).any(|(uid, ..)| Some(uid.as_str()) == last) {
         return None;
@@ -29,13 +29,13 @@ pub(super) fn next(operations: &[ConclaveOperation], last: Option<&str>) -> Opti
     open(operations).min_by_key(|(_, operation, _)| operation.creation_timestamp()).map(|(uid, ..)| uid)
 }
 
-/// How long clients are given to take what the new authority signed.
+/// Returns how long clients have to load certificates from the new CA.
 pub(super) fn client_s(operations: &[ConclaveOperation], last: Option<&str>) -> u64 {
     let asked = open(operations).find(|(uid, ..)| Some(uid.as_str()) == last);
     asked.map_or(UNASKED_S, |(.., asked)| asked.client_seconds.unsigned_abs().into())
 }
 
-/// How far a request for another authority is.
+/// Returns the status of a CA rotation request.
 #[must_use]
 pub fn progress_of(operation: &ConclaveOperation, objects: &Objects, now_s: u64) -> OperationStatus {
     let told = |phase, message: &str| OperationStatus::at(now_s, phase, message.to_owned());

@@ -1,4 +1,4 @@
-//! What is in a Secret out of which certificates are shown.
+//! Reads and writes the contents of a certificate Secret.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,12 +15,12 @@ use crate::{
     plan::{Authority, Papers},
 };
 
-/// What a certificate says.
+/// The parsed fields of a certificate.
 pub(super) struct Facts {
-    /// SHA-256 of all of it.
+    /// SHA-256 of the whole certificate.
     pub(super) fingerprint: [u8; 32],
     pub(super) name: String,
-    /// The name of the authority that signed it.
+    /// The name of the issuing CA.
     pub(super) issuer: String,
     pub(super) begins_s: u64,
     pub(super) ends_s: u64,
@@ -28,7 +28,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// Of the first certificate in a text.
+    /// Parses the first certificate in `text`.
     pub(super) fn read(text: &str) -> Option<Self> {
         let pem = Pem::iter_from_buffer(text.as_bytes()).next()?.ok()?;
         let read = pem.parse_x509().ok()?;
@@ -47,7 +47,7 @@ impl Facts {
         })
     }
 
-    /// A third of its time is left at most.
+    /// Returns whether less than a third of the lifetime remains.
     pub(super) fn is_due(&self, now_s: u64) -> bool {
         self.ends_s.saturating_sub(now_s) < self.ends_s.saturating_sub(self.begins_s) / 3
     }
@@ -64,9 +64,9 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// A pair, and who is trusted by whoever shows it.
+/// A certificate and key to present, with the CAs to trust.
 pub(super) struct Shown {
-    /// Certificates of authorities.
+    /// The CA certificates.
     pub(super) trusted: BTreeMap<Authority, String>,
     pub(super) pair: Pair,
     pub(super) facts: Facts,
@@ -74,7 +74,7 @@ pub(super) struct Shown {
 }
 
 impl Shown {
-    /// None: it has to be made anew.
+    /// Returns `None` if the certificate must be reissued.
     pub(super) fn read(secret: &Secret, now_s: u64) -> Option<Self> {
         let pair = Pair { certificate: text(secret, CERTIFICATE)?, key: text(secret, KEY)? };
         let facts = Facts::read(&pair.certificate).filter(|facts| now_s < facts.ends_s)?;
@@ -99,7 +99,7 @@ impl Shown {
     }
 }
 
-/// Of the Secret out of which `pair` is shown.
+/// Returns the data of a Secret that holds `pair` and `trusted`.
 pub(super) fn data(trusted: &BTreeMap<Authority, String>, pair: &Pair) -> BTreeMap<String, ByteString> {
     let trusted = trusted.values().map(String::as_str).collect();
     let texts = [(TRUSTED, trusted), (CERTIFICATE, pair.certificate.clone()), (KEY, pair.key.clone())];

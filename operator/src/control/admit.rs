@@ -1,4 +1,4 @@
-//! Gives users their rights, and tells people how each of them stands.
+//! Reconciles users' permissions and reports each user's status.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,10 +32,10 @@ use crate::{
     resource::{Auth, ConclaveUser},
 };
 
-/// Somebody may have changed users and roles by hand; to look costs the cluster a call for each of them.
+/// Interval between checks for manual changes. A check costs one request per user and role.
 const AGAIN_S: u64 = 600;
 
-/// What a cluster was given last. It is looked at anew after a while, and when something else is asked for.
+/// The auth state last applied to a cluster. It is rechecked periodically and when the desired state changes.
 #[derive(Clone)]
 pub(super) struct Admitted {
     cluster: ClusterId,
@@ -46,10 +46,10 @@ pub(super) struct Admitted {
 }
 
 impl Operator {
-    /// What fails keeps nothing else from being done, and stands in the status of those whom it concerns.
+    /// Reconciles users. A failure blocks no other work, and is reported in the status of the affected users.
     ///
     /// # Errors
-    /// If a status cannot be written, or `auth` or root's password cannot be applied.
+    /// Fails if a status cannot be written, or `auth` or root's password cannot be applied.
     pub(super) async fn admit(&self, look: &Look, admitted: &mut Option<Admitted>) -> Result<(), Refusal> {
         let Look { objects, answers, seen } = look;
         let mut failures = BTreeMap::new();
@@ -78,7 +78,7 @@ impl Operator {
         failures.remove(ROOT).map_or(Ok(()), |why| Err(Refusal::Auth(why)))
     }
 
-    /// Does what is missing. Whether rights are checked then.
+    /// Applies the missing changes, and returns whether auth is enabled afterwards.
     async fn compare(
         &self,
         look: &Look,
@@ -121,7 +121,7 @@ impl Operator {
     }
 }
 
-/// Writes the status if it says anything new.
+/// Writes the status if it has changed.
 async fn tell(
     client: &Client,
     user: &ConclaveUser,
@@ -135,7 +135,8 @@ async fn tell(
     Ok(())
 }
 
-/// Tells those whose cluster is not there. All others hear from the loop of their cluster. Until `stop` is ready.
+/// Updates the status of users whose cluster does not exist, until `stop` completes. The cluster's loop handles all
+/// other users.
 pub(super) async fn run(
     client: Client,
     namespace: Option<&str>,
@@ -151,7 +152,7 @@ pub(super) async fn run(
 
 async fn look(user: Arc<ConclaveUser>, around: Arc<(Client, Store<Cluster>)>) -> Result<Action, Refusal> {
     let (client, clusters) = &*around;
-    // Its writer lives as long as the loops.
+    // The store's writer lives as long as the loops.
     _ = clusters.wait_until_ready().await;
     let cluster = ObjectRef::new(&user.spec.cluster).within(&user.namespace().unwrap_or_default());
     if clusters.get(&cluster).is_none() && user.metadata.deletion_timestamp.is_none() {

@@ -1,5 +1,4 @@
-//! Backups that were asked for are taken. This loop and that of the schedules run beside the one for clusters, which never
-//! waits for them.
+//! The backup and schedule controllers. They run concurrently with the cluster controller and never block it.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -36,7 +35,7 @@ use crate::{
     resource::{BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
 };
 
-/// After something that was read turned out to be old.
+/// Retry delay after a stale read.
 const ONCE_MORE: Duration = Duration::from_millis(300);
 const AFTER_A_FAILURE: Duration = Duration::from_secs(30);
 
@@ -47,7 +46,7 @@ pub(super) struct Backups {
     pods: Store<Pod>,
 }
 
-/// Until `stop` is ready.
+/// Runs both controllers until `stop` completes.
 pub(super) async fn run(
     client: Client,
     platform: Platform,
@@ -112,7 +111,7 @@ impl Backups {
         if backup.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
         }
-        // Writers live as long as the loops.
+        // The store's writer lives as long as the loops.
         _ = self.pods.wait_until_ready().await;
         let namespace = backup.namespace().unwrap_or_default();
         let cluster = self.cluster(&namespace, &backup.spec.cluster).await;
@@ -139,7 +138,8 @@ impl Backups {
         Ok(Action::await_change())
     }
 
-    /// If the backup is still as it was when this was decided: one that is there is not taken again.
+    /// Creates the backup Pod, unless the resource has changed since the decision. This avoids repeating a finished
+    /// backup.
     async fn begin(&self, cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Result<(), Refusal> {
         let namespace = backup.namespace().unwrap_or_default();
         let backups: Api<ConclaveBackup> = Api::namespaced(self.client.clone(), &namespace);
@@ -153,7 +153,7 @@ impl Backups {
             .create_pod(&self.client, cluster, pod.clone(), default_resources, &PostParams::default())
             .await;
         let Err(refusal) = explain(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
-        // A quota, a right, an account that does not exist: people have to read it.
+        // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: refusal.to_string(), ..old.clone() };
         let status = report::backup(backup, status, &Time(Timestamp::now()));
@@ -164,7 +164,7 @@ impl Backups {
     }
 }
 
-/// Writes the status, if the object is still the one that was read.
+/// Writes the status, provided the object has not changed since it was read.
 pub(super) async fn note<K, S>(client: &Client, object: &K, status: &S) -> Result<(), Refusal>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,

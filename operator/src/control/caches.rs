@@ -1,4 +1,4 @@
-//! What watches have brought of everything that belongs to clusters, and whom its changes concern.
+//! Caches watched objects and maps their changes to clusters.
 
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
@@ -41,7 +41,7 @@ pub(super) struct Caches {
     pub(super) budgets: Store<PodDisruptionBudget>,
 }
 
-/// In one namespace, or in all.
+/// Returns the API for one namespace, or for all.
 pub(super) fn api<K>(client: &Client, namespace: Option<&str>) -> Api<K>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
@@ -50,7 +50,7 @@ where
 }
 
 impl Caches {
-    /// They fill as the stream is read, which names each cluster that a change concerns.
+    /// Returns the caches and a stream of the clusters affected by changes. Polling the stream fills the caches.
     pub(super) fn fill(
         client: &Client,
         namespace: Option<&str>,
@@ -62,7 +62,7 @@ impl Caches {
         let (secrets, secret_changes) = watched(api(client, namespace), ours(), by_label);
         let (services, service_changes) = watched(api(client, namespace), ours(), by_label);
         let (budgets, budget_changes) = watched(api(client, namespace), ours(), by_label);
-        // Nodes change all the time, and their loss shows in Pods and members too.
+        // Nodes trigger no reconciliation: they change constantly, and their loss also shows in Pods and members.
         let (nodes, node_changes) = may_list_nodes
             .then(|| watched::<Node, _>(Api::all(client.clone()), watcher::Config::default(), by_label))
             .unzip();
@@ -81,9 +81,10 @@ impl Caches {
         (Self { pods, claims, secrets, nodes, operations, users, services, budgets }, changes)
     }
 
-    /// Waits until all have been listed once: what has not been read yet is not absent.
+    /// Returns a cluster's objects. Waits for the initial lists, so that an unread object is not mistaken for a missing
+    /// one.
     pub(super) async fn objects(&self, cluster: &ConclaveCluster) -> Objects {
-        // A writer lives as long as the loop.
+        // Each store's writer lives as long as the loop.
         _ = self.pods.wait_until_ready().await;
         _ = self.claims.wait_until_ready().await;
         _ = self.secrets.wait_until_ready().await;
@@ -110,7 +111,7 @@ impl Caches {
     }
 }
 
-/// The cluster that an object is of, by its label.
+/// Returns the cluster named by an object's label.
 fn by_label<K: Resource>(object: &K) -> Option<&str> {
     cluster_of(object.meta())
 }
@@ -123,7 +124,7 @@ fn by_wish(user: &ConclaveUser) -> Option<&str> {
     Some(&user.spec.cluster)
 }
 
-/// Those of one cluster.
+/// Returns the objects that belong to `cluster`.
 fn of<K>(store: &Store<K>, whose: fn(&K) -> Option<&str>, cluster: &ConclaveCluster) -> Vec<K>
 where
     K: Resource<DynamicType = ()> + Clone + 'static,
@@ -134,7 +135,8 @@ where
     store.state_filter(is_its).into_iter().map(Arc::unwrap_or_clone).collect()
 }
 
-/// `whose`: the name of what an object concerns. Whatever the operator does not look at is left out, for the sake of memory.
+/// Watches and caches objects, dropping managed fields to save memory. `whose` returns the name of the resource that an
+/// object affects.
 pub(super) fn watched<K, O>(
     api: Api<K>,
     config: watcher::Config,

@@ -1,4 +1,4 @@
-//! Writes Secrets as [`certificates`](crate::certificates) says, one after the other.
+//! Writes the Secrets that [`certificates`](crate::certificates) chooses, one at a time.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{
@@ -15,15 +15,15 @@ use crate::{
     observe::Objects,
 };
 
-/// A new cluster needs three writes, and an exchange of authorities without members eight; and each user as many as all clients
-/// together, which are three of those.
+/// Iteration limit. A new cluster needs three writes, and a CA rotation without members needs eight. Each user adds
+/// three, like the shared client Secret.
 const ROUNDS: usize = 16;
 
 impl Operator {
-    /// Until nothing is left to be written now. The objects have it all afterwards.
+    /// Writes Secrets until none is pending, and updates `objects` to match.
     ///
     /// # Errors
-    /// If the API server refuses, or a person has to do something.
+    /// Fails if the API server rejects a request or manual intervention is needed.
     pub(super) async fn certify(&self, objects: &mut Objects) -> Result<Standing, Refusal> {
         let namespace = objects.cluster.namespace().unwrap_or_default();
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &namespace);

@@ -1,5 +1,5 @@
-//! One operator at a time, by a `Lease` of Kubernetes as its own controllers do it. What two of them would do at once is harmless
-//! anyway, because of what each step requires; it would only be twice the work.
+//! Leader election among operators, using a Kubernetes `Lease`. It only avoids duplicate work: each step's
+//! preconditions already make concurrent operators safe.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use k8s_openapi::{
 use kube::{Api, Client, api::PostParams};
 use tokio::time::{Instant, sleep};
 
-/// Who has not renewed for so long has lost it.
+/// The lease expires if it is not renewed for this long.
 const LASTS: Duration = Duration::from_secs(15);
-/// Whoever could not renew for so long stops, before anybody else may begin.
+/// A leader that cannot renew for this long stops, before another operator can take over.
 const GIVES_UP: Duration = Duration::from_secs(10);
 const RENEWS: Duration = Duration::from_secs(3);
 const LOOKS: Duration = Duration::from_secs(2);
@@ -22,24 +22,25 @@ pub struct Lease {
     api: Api<Record>,
     name: String,
     me: String,
-    /// What was seen last, and since when. The time in the record is by another clock and counts for nothing.
+    /// The last observed record and when it first appeared. The record's own timestamps come from another clock and are
+    /// not trusted.
     seen: Option<(LeaseSpec, Instant)>,
 }
 
-/// Somebody else may lead by now.
+/// Another operator may have become the leader.
 #[derive(Debug, thiserror::Error)]
 #[error("the lease could not be renewed in time, so another operator may have taken over")]
 pub struct Lost;
 
 impl Lease {
-    /// `me`: different for each process.
+    /// `me` must be unique to this process.
     #[must_use]
     pub fn new(client: &Client, namespace: &str, name: &str, me: &str) -> Self {
         let api = Api::namespaced(client.clone(), namespace);
         Self { api, name: name.to_owned(), me: me.to_owned(), seen: None }
     }
 
-    /// Returns when this process leads.
+    /// Waits until this process is the leader.
     pub async fn acquire(&mut self) {
         let mut told = None;
         loop {
@@ -58,7 +59,7 @@ impl Lease {
         }
     }
 
-    /// Renews it. Returns when that has failed for too long.
+    /// Renews the lease until it is lost or renewal has failed for too long.
     pub async fn keep(&mut self) -> Lost {
         let mut renewed = Instant::now();
         while renewed.elapsed() < GIVES_UP {
@@ -74,7 +75,7 @@ impl Lease {
         Lost
     }
 
-    /// So that the next one need not wait.
+    /// Releases the lease, so that the next leader need not wait for it to expire.
     pub async fn release(mut self) {
         let Ok(Some(mut record)) = self.api.get_opt(&self.name).await else { return };
         let spec = record.spec.get_or_insert_default();
@@ -85,7 +86,7 @@ impl Lease {
         }
     }
 
-    /// Takes or renews it, if nobody else has it.
+    /// Acquires or renews the lease, unless another process holds it.
     async fn hold(&mut self) -> Result<bool, kube::Error> {
         let Some(mut record) = self.api.get_opt(&self.name).await? else {
             let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
@@ -119,7 +120,7 @@ impl Lease {
     }
 }
 
-/// Of several who write at once one wins.
+/// Returns whether the write won against concurrent writers.
 fn won(written: Result<Record, kube::Error>) -> Result<bool, kube::Error> {
     match written {
         Ok(_) => Ok(true),

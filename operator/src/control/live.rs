@@ -1,4 +1,4 @@
-//! Everything of one cluster, straight from the API server.
+//! Reads a cluster's objects directly from the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use crate::{
     resource::{ConclaveCluster, ConclaveOperation},
 };
 
-/// None: there is no such resource.
+/// Reads all objects of a cluster. Returns `None` if the cluster does not exist.
 ///
 /// # Errors
-/// If the API server does not answer, or refuses.
+/// Fails if an API request fails.
 pub async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option<Objects>, kube::Error> {
     let Some(objects) = read_namespaced(client, namespace, name).await? else { return Ok(None) };
     let ours = ListParams::default().labels(&Names::of(&objects.cluster).query());
@@ -23,10 +23,10 @@ pub async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option
     Ok(Some(Objects { nodes: nodes(client, &objects.pods).await?, secrets, ..objects }))
 }
 
-/// The same without nodes and secrets, which not everybody may see who may see the rest.
+/// Like [`read`], but omits nodes and Secrets, which need extra permissions.
 ///
 /// # Errors
-/// If the API server does not answer, or refuses.
+/// Fails if an API request fails.
 pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Result<Option<Objects>, kube::Error> {
     let clusters: Api<ConclaveCluster> = Api::namespaced(client.clone(), namespace);
     let Some(cluster) = clusters.get_opt(name).await? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! One look at one cluster.
+//! Observes one cluster.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,8 @@ use crate::{
     resource::Unreadable,
 };
 
-/// What Kubernetes holds of a cluster, what its members say at the same time, and both in the planner's words.
+/// One observation of a cluster: its Kubernetes objects, its members' responses, and the planner input derived from
+/// both.
 pub struct Look {
     pub objects: Objects,
     pub answers: Answers,
@@ -18,10 +19,10 @@ pub struct Look {
 }
 
 impl Look {
-    /// `urls`: where its members are reached from here, which are [`Objects::urls`] inside of Kubernetes.
+    /// Queries the members at `urls`. Inside Kubernetes, these are [`Objects::urls`].
     ///
     /// # Errors
-    /// If something cannot be understood.
+    /// Fails if the state cannot be interpreted.
     pub async fn through(urls: Vec<String>, objects: Objects, silences: &mut Silences) -> Result<Self, Unreadable> {
         let answers = ask(urls, credentials(&objects, now_s()).as_ref()).await;
         let now_s = now_s();
@@ -31,7 +32,7 @@ impl Look {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the Unix time in seconds.
 pub(super) fn now_s() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }

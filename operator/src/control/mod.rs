@@ -1,18 +1,18 @@
-//! The loop: looks at a cluster, lets [`plan`](crate::plan) name one step, takes it, and looks again.
+//! The reconcile loop: observes a cluster, gets one step from [`plan`](crate::plan), executes it, and repeats.
 //!
-//! A look costs the API server nothing: it is at what watches have brought ([`caches`]), and at what the members say. Only when
-//! there is something to do is everything read anew, straight from the source ([`live`]).
+//! Observation uses the watch [`caches`] and the members' responses, so it puts no load on the API server. Objects are
+//! read directly ([`live`]) only before a step.
 //!
 //! # Invariants
-//! - What must be true of a step is true of what was read right before it, and what can be is checked by the API server itself
-//!   when the call takes effect: deletions name uid and version, and notes and labels the version that they change.
-//! - Steps of one cluster are taken one after the other. Two operators at once would do no harm, because of the above; that one
-//!   leads ([`lease`]) keeps them from getting into each other's way.
-//! - A cluster that is as it was asked for costs no write.
-//! - A resource that cannot be read concerns no other cluster.
 //!
-//! # Not here
-//! Any decision about members or their data.
+//! - A step's preconditions hold for the state read just before it. Where possible, the API server enforces them too:
+//!   deletions specify the UID and resource version, and status and label updates specify the resource version.
+//! - A cluster's steps run one at a time. The preconditions make concurrent operators safe; leader election ([`lease`])
+//!   only avoids conflicts.
+//! - A cluster that matches its spec causes no writes.
+//! - An unreadable resource affects no other cluster.
+//!
+//! This module makes no decisions about members or their data.
 
 mod admit;
 mod backups;
@@ -60,12 +60,12 @@ use look::now_s;
 use platform::Platform;
 use refusal::Refusal;
 
-/// So many clusters are looked at at the same time. A look waits for members more than it computes.
+/// Maximum number of concurrent reconciliations. They mostly wait for members.
 const AT_ONCE: u16 = 16;
-/// The longest that a cluster in which something fails again and again is left alone.
+/// Maximum back-off after repeated failures.
 const LONGEST_PAUSE: Duration = Duration::from_secs(120);
 
-/// An API server that does not let clusters be read is asked again after so long.
+/// Retry delay when clusters cannot be listed.
 const ASKS_AGAIN: Duration = Duration::from_secs(1);
 
 /// Namespace and name.
@@ -78,12 +78,12 @@ struct Operator {
     clusters: Store<DeserializeGuard<ConclaveCluster>>,
     recorder: Recorder,
     metrics: Arc<Metrics>,
-    /// Of the Kubernetes cluster.
+    /// The Kubernetes cluster domain.
     domain: String,
     memory: Mutex<HashMap<Key, Memory>>,
 }
 
-/// Of one cluster, and only as long as this process lives. Nothing that matters.
+/// In-memory state for one cluster. It is safe to lose on restart.
 #[derive(Clone, Default)]
 struct Memory {
     silences: Silences,
@@ -91,14 +91,14 @@ struct Memory {
     /// Consecutive steps that failed because their view was out of date.
     stale_steps: u32,
     admitted: Option<Admitted>,
-    /// Looks in a row that failed.
+    /// Consecutive failed reconciliations.
     failures: u32,
 }
 
-/// Looks after all clusters of one namespace, or of all, until `stop` is ready. What has been begun is finished.
+/// Manages the clusters in one or all namespaces until `stop` completes, then finishes the work in progress.
 ///
 /// # Errors
-/// If the definitions of our resources are missing.
+/// Fails if the CRDs are not installed.
 pub async fn run(
     client: Client,
     namespace: Option<&str>,
@@ -141,8 +141,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Until clusters can be read: a controller would wait without a word. An API server that begins itself is waited for, since to end and
-/// be started again takes longer each time.
+/// Waits until clusters can be listed, logging failures that a controller would retry silently. Exiting while the API
+/// server starts would incur a growing restart back-off.
 async fn connect(client: &Client, clusters: &Api<DeserializeGuard<ConclaveCluster>>) -> Result<Platform, kube::Error> {
     loop {
         let attempt = async {
@@ -178,7 +178,7 @@ async fn reconcile(
     let mut memories = operator.memory.lock().await;
     memories.insert(key, Memory { failures: if next.is_ok() { 0 } else { memory.failures }, ..memory });
     let next = next?;
-    // Clusters go without a word to us.
+    // Deleting a cluster triggers no reconciliation, so prune its state here.
     if next.is_none() || memories.len() > operator.clusters.len() {
         let is_there =
             |namespace: &str, name: &str| operator.clusters.get(&ObjectRef::new(name).within(namespace)).is_some();
@@ -188,14 +188,14 @@ async fn reconcile(
     Ok(next.map_or_else(Action::await_change, Action::requeue))
 }
 
-/// A failure that lasts is met ever more seldom.
+/// Requeues the cluster with exponential back-off.
 fn after_failure(
     cluster: Arc<DeserializeGuard<ConclaveCluster>>,
     refusal: &Refusal,
     operator: Arc<Operator>,
 ) -> Action {
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    // Nobody holds it for longer than it takes to read it; if somebody does just now, this one failure is not counted.
+    // The memory lock is held only briefly. If it is contended, this failure does not increase the back-off.
     operator.metrics.failed();
     let failures = operator.memory.try_lock().map_or(1, |mut memories| {
         let memory = memories.entry(key.clone()).or_default();

@@ -1,4 +1,4 @@
-//! One look at one cluster, and what follows from it.
+//! One reconciliation of one cluster.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ use crate::{
 /// A step that is out of date this many times in a row counts as failed.
 const MAX_STALE_STEPS: u32 = 20;
 
-/// Keeps a resource until its disks are deleted, where that was asked for. No other resource is ever held up.
+/// Keeps the resource until its disks are deleted. Set only if the spec requests their deletion.
 const FINALIZER: &str = "conclave.dev/disks";
 
-/// What was done shows itself by a change that is watched; this is for what members do.
+/// Requeue delay after a step. Watches report changes to objects, but not to members.
 const AFTER_A_STEP: Duration = Duration::from_millis(300);
-/// Of what members do while they join or come back, nobody tells.
+/// Poll interval while members join or restart, which no watch reports.
 const WHILE_WAITING: Duration = Duration::from_secs(1);
-/// How long a member can be lost before it is seen.
+/// Poll interval when idle. It bounds the time to detect a lost member.
 const AT_REST: Duration = Duration::from_secs(10);
 
 impl Operator {
@@ -120,7 +120,7 @@ impl Operator {
         Ok(look)
     }
 
-    /// Reads everything anew, and takes the step if what it needs is true of that.
+    /// Rereads the state, and executes the step if its preconditions still hold.
     async fn act(&self, cluster: &ConclaveCluster, act: &Act, silences: &mut Silences) -> Result<(), Refusal> {
         let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
         let objects = live::read(&self.client, &namespace, &name).await?.ok_or(Refusal::Stale)?;
@@ -136,7 +136,7 @@ impl Operator {
         Ok(())
     }
 
-    /// The resource waits for its disks to be deleted if that was asked for, and for nothing otherwise. Whether that took a write.
+    /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
     async fn hold(&self, cluster: &ConclaveCluster) -> Result<bool, Refusal> {
         let wanted = cluster.spec.storage.when_deleted == Retention::Delete;
         let is_held = cluster.finalizers().iter().any(|name| name == FINALIZER);
@@ -157,8 +157,8 @@ impl Operator {
         Ok(())
     }
 
-    /// How far everything is that people want done once. Whoever has an old view of it says nothing: what was accepted anew would
-    /// be done anew.
+    /// Updates the status of operations. Writes from a stale view fail, because accepting an operation again would
+    /// repeat it.
     async fn tell_operations(&self, look: &Look) -> Result<(), Refusal> {
         for operation in &look.objects.operations {
             let old = operation.status.clone().unwrap_or_default();

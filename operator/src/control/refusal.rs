@@ -1,4 +1,4 @@
-//! Why a step was not taken.
+//! Reconciliation errors.
 
 use crate::{certificates::Unusable, report::Problem, resource::Unreadable};
 
@@ -24,7 +24,7 @@ pub(super) enum Refusal {
     NameConflict { kind: String, name: String },
     #[error("{0}")]
     Auth(String),
-    /// What it was planned for is no more.
+    /// The state changed after the step was planned.
     #[error("the state changed after the step was planned")]
     Stale,
 }
@@ -40,7 +40,7 @@ impl Refusal {
         Problem { reason: reason.to_owned(), message: self.to_string(), needs_user }
     }
 
-    /// The next look will show what it is now.
+    /// Returns whether the cause is a stale view, which the next reconciliation will refresh.
     pub(super) fn is_stale(&self) -> bool {
         match self {
             Self::Stale => true,
@@ -52,7 +52,7 @@ impl Refusal {
     }
 }
 
-/// In the API server's own words, which name the object and the right that is missing.
+/// Returns the API server's own message, which names the object and any missing permission.
 fn said(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),

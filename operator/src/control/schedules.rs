@@ -1,4 +1,4 @@
-//! What is due is asked for: a schedule makes resources, and others take the backups.
+//! Creates a `ConclaveBackup` whenever a schedule is due. The backup controller then runs it.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::{
 };
 
 const RETRY_S: u64 = 10;
-/// Clocks are set now and then, so nobody sleeps until a time that is far.
+/// Limits each sleep, because the wall clock can be adjusted.
 const LONGEST_SLEEP_S: u64 = 600;
 
 /// The state of a schedule.
@@ -103,13 +103,13 @@ async fn advance(
     Ok(Report::new(Readiness::Ready, "Waiting", message, next_s - now_s))
 }
 
-/// The backup of this time, and no other one beside it. False: one is not over yet.
+/// Creates the backup due at `due_s`. Returns `false` if an earlier backup is still running.
 async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) -> Result<bool, Refusal> {
     let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
     let ours = ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()));
     let made = backups.list(&ours).await?.items;
     let wanted = scheduled(schedule, due_s);
-    // By an operator that did not come to note it.
+    // An operator created it but stopped before recording that.
     if made.iter().any(|backup| backup.name_any() == wanted.name_any()) {
         return Ok(true);
     }

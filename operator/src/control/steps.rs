@@ -1,4 +1,4 @@
-//! One step, taken: one call, to the API server or to the leader.
+//! Executes one step as a call to the API server or the leader.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::{
@@ -22,10 +22,10 @@ use crate::{
     resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
 };
 
-/// What was read right before, of which everything that the step needs is true.
+/// `self` must be a fresh observation in which the step's preconditions hold.
 impl Look {
     /// # Errors
-    /// What the API server or the leader answers.
+    /// Returns the error from the API server or the leader.
     pub(super) async fn take(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), Refusal> {
         let cluster = &self.objects.cluster;
         let names = Names::of(cluster);
@@ -35,7 +35,7 @@ impl Look {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
         let create = PostParams::default();
         match *step {
-            // With the version that was read, which the server compares.
+            // The API server rejects the write if the resource version has changed.
             Step::Note(ref status) => {
                 let mut noted = cluster.clone();
                 noted.status.get_or_insert_default().progress = Some(Progress::of(status));
@@ -84,8 +84,8 @@ impl Look {
         Ok(())
     }
 
-    /// A Pod that is exchanged is deleted first. What the API server would refuse then (resources that make no sense, a quota) it refuses
-    /// before, and the member goes on.
+    /// Dry-runs the creation of a replacement Pod before the old one is deleted. If the API server rejects it (invalid
+    /// resources, a quota), the member keeps running.
     async fn check_replacement(&self, client: &Client, platform: Platform, serial: Serial) -> Result<(), Refusal> {
         let Stage::Running { operation: Some(Operation { kind: Kind::Restart { serial: restarted, .. }, .. }), .. } =
             self.seen.status.stage
@@ -97,13 +97,13 @@ impl Look {
         }
         let tried = PostParams { dry_run: true, ..PostParams::default() };
         match self.create_pod(client, platform, serial, Mode::Resume(None), &tried).await {
-            // Everything else about it is right.
+            // A name conflict means that all other checks passed.
             Err(Refusal::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
             tried => tried,
         }
     }
 
-    /// Where that cannot be done in place the Pod says so, and is exchanged.
+    /// Resizes a Pod in place, or marks it for replacement if that is impossible.
     async fn resize(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), Refusal> {
         let (cluster, stamp) = (&self.objects.cluster, self.seen.pods.get(&serial).ok_or(Refusal::Stale)?.stamp);
         let name = Names::of(cluster).member(serial);
@@ -140,7 +140,7 @@ impl Look {
         explain(client, &pod, CLUSTER, created).await
     }
 
-    /// Of the very claim that was read, in the state in which it was read.
+    /// Patches the claim, provided its UID and resource version are unchanged.
     async fn change_disk(
         &self,
         claims: &Api<PersistentVolumeClaim>,
@@ -153,7 +153,7 @@ impl Look {
         Ok(())
     }
 
-    /// What the server's arguments have to say for it to start like this.
+    /// Returns the start parameters for `mode`.
     fn start(&self, serial: Serial, mode: Mode) -> Result<Start, Refusal> {
         Ok(match mode {
             Mode::Found => Start::Found { token: rand::random() },
@@ -166,7 +166,7 @@ impl Look {
                 Start::Resume { cluster, member }
             }
             Mode::Join => {
-                // Nobody leads: whoever has a disk may know more.
+                // Without a leader, try every member that has a disk.
                 let listed = self.seen.roster().map_or_else(
                     || self.seen.disks.keys().copied().collect(),
                     |roster| roster.members.values().filter_map(|member| member.serial).collect::<Vec<_>>(),
@@ -181,14 +181,14 @@ impl Look {
     }
 }
 
-/// A change of this object in this state, and of no other one of its name.
+/// Makes a patch conditional on the object's UID and resource version.
 fn of(stamp: Stamp, mut change: Value) -> Value {
     change["metadata"]["uid"] = write_uid(stamp.uid).into();
     change["metadata"]["resourceVersion"] = stamp.version.to_string().into();
     change
 }
 
-/// Deletes this object in this state, and no other one of its name.
+/// Makes a deletion conditional on the object's UID and resource version.
 fn only(stamp: Stamp) -> DeleteParams {
     DeleteParams::default().preconditions(Preconditions {
         uid: Some(write_uid(stamp.uid)),

@@ -1,5 +1,4 @@
-//! What a cluster has around its members, whatever happens to them: names, the door for clients, and how many members an
-//! eviction must leave. Nothing here can lose data, so it is not planned but simply made as it should be.
+//! Maintains a cluster's Services and disruption budget. These changes cannot lose data, so they bypass the planner.
 
 use std::fmt::Debug;
 
@@ -22,7 +21,7 @@ use crate::{
     resource::ConclaveCluster,
 };
 
-/// Under which the API server notes which fields are ours.
+/// The field manager for server-side apply.
 const MANAGER: &str = "conclave-operator";
 
 impl Operator {
@@ -99,11 +98,11 @@ where
 }
 
 fn value<T: Serialize>(object: &T) -> Value {
-    // Objects of Kubernetes are made of nothing that JSON cannot say.
+    // Kubernetes objects always serialize to JSON.
     serde_json::to_value(object).unwrap_or_default()
 }
 
-/// Whether `there` says all that `wanted` says, and maybe more.
+/// Returns whether `there` is a superset of `wanted`.
 fn says(there: &Value, wanted: &Value) -> bool {
     match (there, wanted) {
         (Value::Object(there), Value::Object(wanted)) => {

@@ -1,4 +1,4 @@
-//! Pods in which conclavectl stores the state of a cluster, and the container that puts it into the disk of a new one.
+//! Builds the Pods that back up a cluster with conclavectl, and the container that restores into a new one.
 
 use std::collections::BTreeMap;
 
@@ -27,26 +27,26 @@ use crate::{
     },
 };
 
-/// Label of Pods: the `ConclaveBackup` that they work for.
+/// Pod label: the `ConclaveBackup` that the Pod belongs to.
 pub const BACKUP: &str = "conclave.dev/backup";
-/// Label of such Pods: which attempt it is.
+/// Pod label: the attempt number.
 const ATTEMPT: &str = "conclave.dev/attempt";
-/// Label of a `ConclaveBackup`: the `ConclaveBackupSchedule` that made it.
+/// Label on a `ConclaveBackup`: the `ConclaveBackupSchedule` that created it.
 pub const SCHEDULE: &str = "conclave.dev/schedule";
-/// Containers, by what they do.
+/// Container names.
 pub(crate) const STORE: &str = "store";
 pub(crate) const PRUNE: &str = "prune";
 pub(crate) const RESTORE: &str = "restore";
-/// What a container leaves here is read by Kubernetes.
+/// Kubernetes reads a container's termination message from this file.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 const CREDENTIALS: &str = "/run/credentials";
 const ENCRYPTION: &str = "/run/encryption";
 const CLIENT: &str = "/run/client";
 const BACKUPS: &str = "/backups";
-/// A backup that takes longer hangs.
+/// A backup that takes longer is considered hung.
 const LONGEST_S: i64 = 24 * 3600;
 
-/// What conclavectl has to be given to reach something: flags, and what its container needs for them.
+/// The flags, environment and volumes that conclavectl needs to reach a cluster or backup location.
 #[derive(Default)]
 struct Access {
     flags: Vec<String>,
@@ -68,14 +68,14 @@ impl Access {
     }
 }
 
-/// To the members that serve.
+/// Returns access to the cluster through its client Service.
 fn to_cluster(cluster: &ConclaveCluster) -> Access {
     let (names, name) = (Names::of(cluster), cluster.name_any());
     let namespace = cluster.namespace().unwrap_or_default();
     let endpoint = format!("--endpoints={}://{name}.{namespace}.svc:{CLIENT_PORT}", names.scheme());
     let mut access = Access { flags: vec![endpoint], ..Access::default() };
     if names.has_tls() {
-        // Where rights are checked, members may read everything, and most clients not.
+        // With auth enabled, members can read all keys, but most clients cannot.
         let is_ours = cluster.spec.auth == Auth::Enabled && cluster.spec.tls.mode == TlsMode::Auto;
         let secret = if is_ours { names.members_secret() } else { names.client_secret() };
         access.mount_secret("client", secret, CLIENT);
@@ -85,7 +85,7 @@ fn to_cluster(cluster: &ConclaveCluster) -> Access {
     access
 }
 
-/// `flag`: the one that names the place. `read_only`: nothing can be written there, whoever tries.
+/// Returns access to a backup location, passed in `flag`. `read_only` mounts its claim read-only.
 fn to_place(place: &Place, flag: &str, read_only: bool) -> Access {
     let mut access = Access::default();
     if let Some(claim) = &place.claim {
@@ -109,7 +109,8 @@ fn to_place(place: &Place, flag: &str, read_only: bool) -> Access {
     access
 }
 
-/// conclavectl in the cluster's own version. Why it failed is read from what it said last.
+/// Builds a conclavectl container of the cluster's version. On failure, its last output becomes the termination
+/// message.
 fn conclavectl(
     cluster: &ConclaveCluster,
     name: &str,
@@ -135,8 +136,8 @@ fn conclavectl(
     }
 }
 
-/// Stores the state of the cluster, and then lets go what `keep` does not keep. It is never started again: the operator
-/// decides whether there is another attempt.
+/// Builds a Pod that takes a backup and then prunes according to `keep`. It never restarts: the operator decides
+/// whether to retry.
 #[must_use]
 pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Pod {
     let place = &backup.spec.place;
@@ -201,13 +202,13 @@ fn rules(keep: Keep) -> Vec<String> {
     last.into_iter().chain(keep.days.map(|days| format!("--keep-days={days}"))).collect()
 }
 
-/// Which attempt a Pod is.
+/// Returns a Pod's attempt number.
 #[must_use]
 pub fn attempt_of(pod: &Pod) -> Option<i32> {
     pod.labels().get(ATTEMPT)?.parse().ok()
 }
 
-/// The backup that is due at this time. It has the same name whoever makes it, so there is one.
+/// Builds the backup due at `time_s`. Its name is deterministic, which prevents duplicates.
 #[must_use]
 pub fn scheduled(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBackup {
     let spec = BackupSpec {
@@ -221,7 +222,7 @@ pub fn scheduled(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBack
     ConclaveBackup { metadata, ..ConclaveBackup::new("", spec) }
 }
 
-/// Of an object that goes with the one that it was made for.
+/// Returns metadata for an object that is deleted with `owner`.
 fn made_by<K, const N: usize>(owner: &K, name: String, labels: [(&str, String); N]) -> ObjectMeta
 where
     K: Resource<DynamicType = ()>,
@@ -236,8 +237,8 @@ where
     }
 }
 
-/// Runs before the server in the one Pod that may begin a cluster. On a disk that holds a member it does nothing, however
-/// often the Pod is started.
+/// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
+/// are safe.
 pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: Serial, token: u64, what: &Restore) {
     let names = Names::of(cluster);
     let (name, url) = (names.member(seed), names.peer_url(seed));

@@ -11,14 +11,14 @@ use crate::{
     resource::{ConclaveCluster, TlsMode},
 };
 
-/// Whose it is: the name of the `ConclaveCluster`.
+/// Label: the name of the owning `ConclaveCluster`.
 pub const CLUSTER: &str = "conclave.dev/cluster";
-/// Which member it is of.
+/// Label: the member's serial number.
 const SERIAL: &str = "conclave.dev/serial";
-/// On Pods that clients may reach when they are ready.
+/// Label on Pods that may receive client traffic once ready.
 const SERVES: &str = "conclave.dev/serves";
 
-/// What the objects of one cluster are called.
+/// The names of one cluster's objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Names<'c>(pub(super) &'c ConclaveCluster);
 
@@ -28,57 +28,57 @@ impl<'c> Names<'c> {
         Self(cluster)
     }
 
-    /// Of a member, its Pod and the claim of its disk.
+    /// Returns the name of a member, its Pod and its volume claim.
     #[must_use]
     pub fn member(self, serial: Serial) -> String {
         format!("{}-{}", self.0.name_any(), serial.0)
     }
 
-    /// Which member is called so.
+    /// Parses a member name into its serial.
     #[must_use]
     pub fn member_called(self, name: &str) -> Option<Serial> {
         let serial = Serial(name.strip_prefix(&format!("{}-", self.0.name_any()))?.parse().ok()?);
         (self.member(serial) == name).then_some(serial)
     }
 
-    /// Of the service that gives members their host names.
+    /// Returns the name of the Service that gives members their host names.
     #[must_use]
     pub fn peers(self) -> String {
         format!("{}-peers", self.0.name_any())
     }
 
-    /// Without the domain of the Kubernetes cluster, which not even all of its own Pods agree on.
+    /// Returns a member's host name. It omits the cluster domain, which can differ between Pods.
     fn host(self, serial: Serial) -> String {
         format!("{}.{}", self.member(serial), self.all_members())
     }
 
-    /// Which every certificate of a member has, and no other one.
+    /// Returns the host name that all member certificates, and no others, contain.
     #[must_use]
     pub fn all_members(self) -> String {
         format!("{}.{}.svc", self.peers(), self.0.namespace().unwrap_or_default())
     }
 
-    /// Of the secret with the authority that the operator made.
+    /// Returns the name of the Secret with the operator-managed CA.
     #[must_use]
     pub fn authority(self) -> String {
         format!("{}-authority", self.0.name_any())
     }
 
-    /// Of the secret that members show certificates out of.
+    /// Returns the name of the Secret with the member certificate.
     #[must_use]
     pub fn members_secret(self) -> String {
         let named = self.0.spec.tls.secrets.as_ref();
         named.map_or_else(|| format!("{}-members", self.0.name_any()), |named| named.members.clone())
     }
 
-    /// Of the secret that clients show certificates out of.
+    /// Returns the name of the Secret with the shared client certificate.
     #[must_use]
     pub fn client_secret(self) -> String {
         let named = self.0.spec.tls.secrets.as_ref();
         named.map_or_else(|| format!("{}-client", self.0.name_any()), |named| named.client.clone())
     }
 
-    /// Of the secret that one user shows its certificate out of.
+    /// Returns the name of the Secret with a user's certificate.
     #[must_use]
     pub fn user_secret(self, user: &str) -> String {
         format!("{}-user-{user}", self.0.name_any())
@@ -92,25 +92,25 @@ impl<'c> Names<'c> {
         if self.has_tls() { "https" } else { "http" }
     }
 
-    /// Where clients reach a member.
+    /// Returns a member's client URL.
     #[must_use]
     pub fn client_url(self, serial: Serial) -> String {
         format!("{}://{}:{CLIENT_PORT}", self.scheme(), self.host(serial))
     }
 
-    /// Where clients reach the member that is behind this address.
+    /// Returns the client URL of the member at `address`.
     #[must_use]
     pub fn client_url_at(self, address: SocketAddr) -> String {
         format!("{}://{address}", self.scheme())
     }
 
-    /// Where the other members reach it.
+    /// Returns a member's peer URL.
     #[must_use]
     pub fn peer_url(self, serial: Serial) -> String {
         format!("{}://{}:{PEER_PORT}", self.scheme(), self.host(serial))
     }
 
-    /// Which member is reached there, if it is one of this cluster's.
+    /// Returns the member with this peer URL, if it belongs to this cluster.
     #[must_use]
     pub fn who(self, peer_url: &str) -> Option<Serial> {
         let member = peer_url.split_once("://")?.1.split('.').next()?;
@@ -118,13 +118,13 @@ impl<'c> Names<'c> {
         (self.peer_url(serial) == peer_url).then_some(serial)
     }
 
-    /// All Pods and disks have these. A selector of them is never changed.
+    /// Returns the labels on all member Pods and disks. They must never change.
     #[must_use]
     pub fn selector(self) -> BTreeMap<String, String> {
         BTreeMap::from([(CLUSTER.to_owned(), self.0.name_any())])
     }
 
-    /// The same as the API server and `kubectl --selector` take it.
+    /// Formats the selector for the API server and `kubectl --selector`.
     #[must_use]
     pub fn query(self) -> String {
         let labels: Vec<_> = self.selector().iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -149,7 +149,7 @@ impl<'c> Names<'c> {
         labels
     }
 
-    /// Of an object that goes with the resource.
+    /// Returns metadata for an object that is deleted with the resource.
     pub(super) fn owned(self, name: String) -> ObjectMeta {
         ObjectMeta { owner_references: owned_by(self.0), ..self.kept(name) }
     }
@@ -167,20 +167,20 @@ impl<'c> Names<'c> {
         }
     }
 
-    /// Of an object that outlives the resource.
+    /// Returns metadata for an object that outlives the resource.
     pub(super) fn kept(self, name: String) -> ObjectMeta {
         let namespace = self.0.meta().namespace.clone();
         ObjectMeta { name: Some(name), namespace, labels: Some(self.labels()), ..ObjectMeta::default() }
     }
 }
 
-/// Of an object that Kubernetes deletes with this one.
+/// Returns owner references that make Kubernetes delete an object with `owner`.
 pub(crate) fn owned_by<K: Resource<DynamicType = ()>>(owner: &K) -> Option<Vec<OwnerReference>> {
     let reference = owner.controller_owner_ref(&())?;
     Some(vec![OwnerReference { block_owner_deletion: None, ..reference }])
 }
 
-/// Whose it is: the name of a `ConclaveCluster` in the same namespace.
+/// Returns the name of the object's `ConclaveCluster`, which is in the same namespace.
 #[must_use]
 pub fn cluster_of(meta: &ObjectMeta) -> Option<&str> {
     meta.labels.as_ref()?.get(CLUSTER).map(String::as_str)
@@ -206,7 +206,7 @@ pub(super) fn set_serves(meta: &mut ObjectMeta) {
     meta.labels.get_or_insert_default().insert(SERVES.to_owned(), "true".to_owned());
 }
 
-/// Whose Pod or disk it is.
+/// Returns the member that a Pod or disk belongs to.
 #[must_use]
 pub fn serial_of(meta: &ObjectMeta) -> Option<Serial> {
     Some(Serial(meta.labels.as_ref()?.get(SERIAL)?.parse().ok()?))

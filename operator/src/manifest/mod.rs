@@ -1,12 +1,11 @@
-//! What the operator makes in Kubernetes: pure functions from the resource to objects, and back from Pods to what the planner
-//! is told of them.
+//! Pure functions that build Kubernetes objects from the resource, and read planner input back from Pods.
 //!
 //! # Invariants
-//! - Everything is named by the cluster and a member's serial, so nothing has to be looked up.
-//! - Names, ports and the labels that selectors use are API: `tests/golden` holds what they are, and a selector cannot be
-//!   changed in place.
-//! - What was not asked for otherwise is made as before, whoever makes it: another operator restarts nobody.
-//! - Clients find no Pod that may begin a cluster.
+//!
+//! - Names derive from the cluster name and member serial, so they need no lookup.
+//! - Names, ports and selector labels are API. `tests/golden` pins them, and a selector cannot be changed in place.
+//! - An unchanged spec yields the same objects, so replacing the operator restarts no member.
+//! - Client traffic never reaches a Pod that may bootstrap a cluster.
 
 mod backup;
 mod inherit;
@@ -33,7 +32,7 @@ pub use storage::{PEER_URL, disk, disk_bytes};
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-/// Where clients, members and Prometheus or the kubelet come in.
+/// The ports for clients, peers, and metrics and probes.
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const METRICS_PORT: u16 = 2381;
@@ -41,7 +40,7 @@ const METRICS_PORT: u16 = 2381;
 /// Annotation: hash of the object as the operator last wanted it.
 pub(crate) const APPLIED: &str = "conclave.dev/applied";
 
-/// To tell by an annotation whether something was made of the same values.
+/// Hashes an object's inputs, so that an annotation can reveal when they change.
 pub(crate) fn hash(values: &Value) -> u64 {
     let hash = digest(&SHA256, values.to_string().as_bytes());
     u64::from_be_bytes(hash.as_ref()[..8].try_into().expect("SHA-256 has 32 bytes"))

@@ -1,5 +1,5 @@
-//! The Pod of a member. How its server starts stands in the arguments, which no one can change as long as the Pod lives; they
-//! are made anew with each Pod, so nothing in them is out of date.
+//! Builds a member's Pod. The start mode is encoded in the arguments, which are immutable and regenerated for each new
+//! Pod.
 
 use k8s_openapi::{
     api::core::v1::{
@@ -26,32 +26,32 @@ use crate::{
     resource::{ConclaveCluster, PodSpecPart, PullPolicy},
 };
 
-/// Of the release; the tag is the cluster's version.
+/// The release image. Its tag is the cluster's version.
 const REPOSITORY: &str = "ghcr.io/conclave-dev/conclave";
-/// Changed by hand when Pods made by an older operator are to be exchanged for the sake of what this file makes. Each cluster
-/// then restarts its members once, so it takes a reason.
+/// Increment this to replace Pods created by an older operator. That restarts every member of every cluster, so it
+/// needs a good reason.
 const FORM: u32 = 1;
-/// Hash of the template that the Pod was made of.
+/// Annotation: hash of the Pod's template.
 const TEMPLATE: &str = "conclave.dev/template";
-/// Longer than a member takes to hand over leadership, to send its clients away and to flush.
+/// Long enough for a member to transfer leadership, drain its clients and flush.
 const GRACE_S: i64 = 60;
 const VOLUME: &str = "data";
 const MOUNT: &str = "/var/lib/conclave";
-/// Below the mount, where file systems may keep things of their own.
+/// A subdirectory, because file systems may keep their own files in the mount's root.
 pub(super) const DATA_DIR: &str = "/var/lib/conclave/member";
 
 pub(super) const CERTIFICATES: &str = "certificates";
-/// Of the whole folder, so that the kubelet exchanges what is in it under a server that runs.
+/// Mounted as a whole directory, so that the kubelet updates the files while the server runs.
 const CERTIFICATES_DIR: &str = "/etc/conclave/tls";
 
-/// How a member starts: a [`Mode`] with what it takes.
+/// A start [`Mode`] with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// `token` is drawn for this Pod alone. A member that is on the disk keeps the ids that it has.
+    /// Bootstrap a cluster. `token` is random for each Pod. A member already on the disk keeps its IDs.
     Found {
         token: u64,
     },
-    /// Through any of these members.
+    /// Join through any of these members.
     Join {
         through: Vec<Serial>,
     },
@@ -62,9 +62,9 @@ pub enum Start {
     Recover,
 }
 
-/// What of the resource takes a new Pod to change: [`Wanted::template`](crate::plan::Wanted::template). The operator's version
-/// is no part of it, nor is anything that is left out, nor what can never change, as whether there is TLS, nor what Pods can be given in
-/// place ([`room`](super::room())).
+/// Hashes the spec fields whose change requires a new Pod: [`Wanted::template`](crate::plan::Wanted::template). This
+/// excludes the operator's version, unset fields, immutable fields such as whether TLS is enabled, and resources that
+/// can change in place ([`room`](super::room())).
 #[must_use]
 pub fn template(cluster: &ConclaveCluster) -> u64 {
     let spec = &cluster.spec;
@@ -72,13 +72,13 @@ pub fn template(cluster: &ConclaveCluster) -> u64 {
     hash(&json!([FORM, spec.version, spec.image, spec.server, pod]))
 }
 
-/// That of a Pod that runs. None: somebody took it away, so the Pod counts as outdated.
+/// Returns a Pod's template hash. `None` means that the annotation was removed, and the Pod counts as outdated.
 #[must_use]
 pub fn template_of(pod: &Pod) -> Option<u64> {
     u64::from_str_radix(pod.annotations().get(TEMPLATE)?, 16).ok()
 }
 
-/// How the server in a Pod starts, as its arguments say. None: the operator has made no such Pod.
+/// Reads the start mode from a Pod's arguments. Returns `None` if the operator did not create the Pod.
 #[must_use]
 pub fn mode_of(pod: &Pod) -> Option<Mode> {
     let container = pod.spec.as_ref()?.containers.iter().find(|container| container.name == "conclave")?;
@@ -103,7 +103,7 @@ pub(crate) fn is_terminal(pod: &Pod) -> bool {
     matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
 }
 
-/// How a container ended, if it did: between two starts, the one before.
+/// Returns a container's current or previous termination, if any.
 pub(crate) fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
     [&container.state, &container.last_state].into_iter().find_map(|state| state.as_ref()?.terminated.as_ref())
 }
@@ -115,7 +115,7 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
     let asked = &cluster.spec.pod;
     let mut metadata = names.owned(names.member(serial));
     metadata.labels.get_or_insert_default().extend(asked.labels.clone());
-    // The operator's own last, so that nobody takes a Pod away from its cluster by a label.
+    // Apply the operator's labels last, so that a user label cannot detach the Pod from its cluster.
     metadata.labels.get_or_insert_default().extend(names.selector());
     set_serial(&mut metadata, serial);
     if matches!(start, Start::Join { .. } | Start::Resume { .. }) {
@@ -148,11 +148,11 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
     Pod { metadata, spec: Some(spec), status: None }
 }
 
-/// What all Pods of a cluster have, whatever runs in them.
+/// Returns the settings common to all Pods of a cluster.
 pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
     let (asked, secrets) = (&cluster.spec.pod, &cluster.spec.image.pull_secrets);
     PodSpec {
-        // Nothing in them asks anything of Kubernetes; a cloud may know them by their account.
+        // The Pods never call the Kubernetes API. A cloud provider may still identify them by service account.
         automount_service_account_token: Some(false),
         enable_service_links: Some(false),
         service_account_name: asked.service_account_name.clone(),
@@ -165,7 +165,7 @@ pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
     }
 }
 
-/// The image, and when it is pulled.
+/// Returns the image and its pull policy.
 pub(super) fn image(cluster: &ConclaveCluster) -> (String, String) {
     let image = &cluster.spec.image;
     let repository = if image.repository.is_empty() { REPOSITORY } else { &image.repository };
@@ -183,7 +183,7 @@ fn mount(name: &str, path: &str) -> VolumeMount {
     VolumeMount { name: name.to_owned(), mount_path: path.to_owned(), ..VolumeMount::default() }
 }
 
-/// Of the member's disk.
+/// Returns the mount of the member's disk.
 pub(super) fn data_mount() -> VolumeMount {
     mount(VOLUME, MOUNT)
 }
@@ -215,7 +215,7 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         resources: Some(resources(cluster)),
         security_context: Some(restricted()),
         volume_mounts: Some(mounts),
-        // A start reads the log and may wait for the others, without whom nothing is alive that could be restarted.
+        // Start-up reads the log and may wait for other members, which a restart would not speed up.
         startup_probe: probe("/livez", 5, 360),
         liveness_probe: probe("/livez", 10, 6),
         readiness_probe: probe("/readyz", 5, 3),
@@ -289,8 +289,8 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     arguments
 }
 
-/// Both ports show the same, and let in whom the same authorities vouch for. A client's certificate still opens no port of members:
-/// it lacks their name.
+/// Returns the TLS flags. Both ports use the same certificate and CAs. The peer port still rejects client certificates,
+/// which lack the members' host name.
 fn certified(names: Names<'_>) -> Vec<String> {
     let mut arguments = Vec::new();
     for port in ["", "peer-"] {
@@ -302,12 +302,12 @@ fn certified(names: Names<'_>) -> Vec<String> {
         ]);
     }
     arguments.push(format!("--peer-cert-allowed-hostname={}", names.all_members()));
-    // The address that a member connects from would have to lead back to its name, and not every DNS knows addresses.
+    // The check needs a reverse lookup of the peer's address, which not every DNS server supports.
     arguments.push("--peer-skip-client-san-verification=true".to_owned());
     arguments
 }
 
-/// So that `kubectl exec … -- conclavectl` asks the member in whose Pod it runs.
+/// Returns the environment that points `kubectl exec … -- conclavectl` at the local member.
 fn for_conclavectl() -> Vec<EnvVar> {
     let set = |name: &str, value: String| EnvVar {
         name: format!("CONCLAVECTL_{name}"),
@@ -339,7 +339,7 @@ fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
     volumes
 }
 
-/// Over zones, and over nodes, as well as there are some: a cluster on one node is better than none.
+/// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
 fn spread(names: Names<'_>) -> Vec<TopologySpreadConstraint> {
     let over = |key: &str| TopologySpreadConstraint {
         max_skew: 1,

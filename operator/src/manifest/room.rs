@@ -1,7 +1,7 @@
-//! Processor and memory of Pods that run. Kubernetes can change them in place, but not always: what a Pod is guaranteed stays of its
-//! kind, and a node may have no more.
+//! Resizes the CPU and memory of running Pods. An in-place resize fails if it would change the quality-of-service class
+//! or exceed the node's capacity.
 //!
-//! What the API server holds differs from what was asked for (it fills in what is left out), so the Pod says by an annotation what that was.
+//! The API server fills in defaults, so an annotation records the resources that were requested.
 
 use k8s_openapi::{
     api::core::v1::{Pod, ResourceRequirements},
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use super::hash;
 use crate::resource::ConclaveCluster;
 
-/// Annotation: [`room`] as it was asked for last, or [`CANNOT`].
+/// Annotation: the last requested [`room`] hash, or [`CANNOT`].
 const ROOM: &str = "conclave.dev/room";
 const CANNOT: &str = "cannot-change";
-/// Condition of a Pod whose node will never have as much as was asked for.
+/// The Pod condition and reason for a resize that the node can never satisfy.
 const PENDING: &str = "PodResizePending";
 const INFEASIBLE: &str = "Infeasible";
 
@@ -32,13 +32,13 @@ pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
     ResourceRequirements { requests: Some(requests.into()), ..ResourceRequirements::default() }
 }
 
-/// Hash of the resources that members are to have: [`Wanted::room`](crate::plan::Wanted::room).
+/// Hashes the desired member resources: [`Wanted::room`](crate::plan::Wanted::room).
 #[must_use]
 pub fn room(cluster: &ConclaveCluster) -> u64 {
     hash(&json!(cluster.spec.pod.resources))
 }
 
-/// What a Pod was asked to have. None: it has to be exchanged for another one.
+/// Returns the hash of a Pod's requested resources, or `None` if the Pod must be replaced.
 #[must_use]
 pub fn room_of(pod: &Pod) -> Option<u64> {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
@@ -50,7 +50,8 @@ pub(super) fn set_room(meta: &mut ObjectMeta, cluster: &ConclaveCluster) {
     meta.annotations.get_or_insert_default().insert(ROOM.to_owned(), format!("{:016x}", room(cluster)));
 }
 
-/// For the subresource `resize` of a member's Pod. What it has and is not to have any more is named too, for a patch only adds.
+/// Builds the patch for a Pod's `resize` subresource. Removed resources are set to null, because a patch otherwise only
+/// adds.
 #[must_use]
 pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -66,7 +67,7 @@ pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
     json!({ "spec": { "containers": [{ "name": "conclave", "resources": resources }] } })
 }
 
-/// For the Pod itself, afterwards. `given`: Kubernetes took it.
+/// Builds the patch that records a resize on the Pod. `given` is whether Kubernetes accepted it.
 #[must_use]
 pub fn resized(cluster: &ConclaveCluster, given: bool) -> Value {
     let room = if given { format!("{:016x}", room(cluster)) } else { CANNOT.to_owned() };

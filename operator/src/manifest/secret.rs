@@ -1,4 +1,4 @@
-//! Secrets. What is in them is made by `certificates`.
+//! Builds empty Secrets, which `certificates` fills.
 
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use kube::ResourceExt;
@@ -6,18 +6,18 @@ use kube::ResourceExt;
 use super::labels::{Names, owned_by};
 use crate::resource::{ConclaveCluster, ConclaveUser};
 
-/// What is in the Secrets of members and clients, by names that others use too: whom to trust, the certificate and its key.
+/// The conventional Secret keys for the CA bundle, certificate and private key.
 pub const TRUSTED: &str = "ca.crt";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const KEY: &str = "tls.key";
 
-/// For a certificate and its key, in a form that others know: cert-manager can sign by our authority, too.
+/// Builds a standard TLS Secret, so that cert-manager can also use the operator's CA.
 #[must_use]
 pub fn secret(cluster: &ConclaveCluster, name: String) -> Secret {
     of(Names::of(cluster).owned(name))
 }
 
-/// For the certificate of one user, with whom it goes.
+/// Builds the Secret for a user's certificate, which is deleted with the user.
 #[must_use]
 pub fn secret_of(cluster: &ConclaveCluster, user: &ConclaveUser) -> Secret {
     let names = Names::of(cluster);

@@ -1,4 +1,4 @@
-//! Names for members and clients, and how many members an eviction must leave.
+//! Builds the Services and the disruption budget.
 
 use k8s_openapi::{
     api::{
@@ -26,7 +26,7 @@ fn ip_families(cluster: &ConclaveCluster) -> ServiceSpec {
     ServiceSpec { ip_family_policy: service.ip_family_policy.clone(), ip_families, ..ServiceSpec::default() }
 }
 
-/// Gives each member a host name, from the moment when its Pod has an address: members need each other to become ready.
+/// Builds the headless Service. It publishes unready Pods, because members need each other to become ready.
 #[must_use]
 pub fn peers(cluster: &ConclaveCluster) -> Service {
     let names = Names::of(cluster);
@@ -40,7 +40,7 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
     Service { metadata: names.owned(names.peers()), spec: Some(spec), status: None }
 }
 
-/// Where clients find those that serve: members with a vote that hear from a leader, and never one that may begin a cluster.
+/// Builds the client Service. It routes to voters that have a leader, and never to a Pod that may bootstrap a cluster.
 #[must_use]
 pub fn clients(cluster: &ConclaveCluster) -> Service {
     let names = Names::of(cluster);
@@ -64,8 +64,8 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
     Service { metadata, spec: Some(spec), status: None }
 }
 
-/// `min_available`: see [`crate::plan::min_available`]. Pods that are not ready may always be evicted: they are no part of a
-/// majority, and a node with one could not be drained otherwise.
+/// Builds the disruption budget (see [`crate::plan::min_available`]). Unready Pods may always be evicted: they add
+/// nothing to the quorum and would otherwise block node drains.
 #[must_use]
 pub fn budget(cluster: &ConclaveCluster, min_available: i32) -> PodDisruptionBudget {
     let names = Names::of(cluster);

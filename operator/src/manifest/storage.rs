@@ -1,4 +1,4 @@
-//! Disks. They have no owner: a resource is deleted by mistake more often than its data is to go.
+//! Builds volume claims. They have no owner, so the data survives an accidental deletion of the resource.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub fn disk(cluster: &ConclaveCluster, serial: Serial, bytes: u64) -> Persistent
     PersistentVolumeClaim { metadata, spec: Some(spec), status: None }
 }
 
-/// Bytes of a quantity, as `8Gi`, `10G`, `1.5Ti` or `1e10`; rounded up. None: it is no quantity.
+/// Parses a quantity such as `8Gi`, `10G`, `1.5Ti` or `1e10` into bytes, rounding up. Returns `None` if it is invalid.
 #[must_use]
 pub fn disk_bytes(size: &Quantity) -> Option<u64> {
     let text = size.0.trim();
@@ -53,6 +53,6 @@ pub fn disk_bytes(size: &Quantity) -> Option<u64> {
         _ => 10_f64.powi(suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
     };
     let bytes = (number.parse::<f64>().ok()? * factor).ceil();
-    // Up to 2^53 whole bytes are exact, which is eight of the largest disks.
+    // An `f64` is exact up to 2^53 bytes (8 PiB).
     (0.0..9e15).contains(&bytes).then_some(bytes as u64)
 }

@@ -1,4 +1,4 @@
-//! One look at all members.
+//! Queries the status of all members.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,22 +17,22 @@ use tonic::{Status, transport::Channel};
 use super::Credentials;
 use crate::plan::{ClusterId, MemberId};
 
-/// For one call. A member that is well answers within milliseconds; one that needs longer is no help to a cluster.
+/// Timeout for one call. A healthy member responds within milliseconds.
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
-/// Whoever is on a node that is gone does not even refuse.
+/// Connect timeout. Connections to a lost node hang instead of being refused.
 const CONNECT: Duration = Duration::from_secs(1);
 
 /// Part of the error with which a member rejects calls during its replay.
 const REPLAYING: &str = "replaying its Raft log";
 
-/// What all members together say.
+/// The combined responses of all members.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Answers {
-    /// Of which clusters those are who answered.
+    /// The cluster IDs of the members that responded.
     pub clusters: BTreeSet<ClusterId>,
-    /// What each of them says of itself.
+    /// Each member's own status.
     pub infos: BTreeMap<MemberId, admin::InfoResponse>,
-    /// What a leader says. If there are several clusters, that of one of them.
+    /// The leader's view. If there are several clusters, it comes from any one of them.
     pub led: Option<Led>,
     /// A restarted member rejects calls while it applies its log. It may be the leader.
     pub replaying: bool,
@@ -48,7 +48,7 @@ pub struct Led {
     pub members: Vec<pb::Member>,
     pub progress: BTreeMap<MemberId, admin::MemberProgress>,
     pub verdicts: BTreeMap<MemberId, Verdicts>,
-    /// Whose data differs from the others'.
+    /// Members whose data differs from the others'.
     pub corrupt: BTreeSet<MemberId>,
     /// The NOSPACE alarm is raised, so the cluster rejects writes.
     pub no_space: bool,
@@ -61,12 +61,12 @@ pub struct Verdicts {
     pub remove: Result<(), String>,
 }
 
-/// Asks the members that are reached at these URLs. `tls`: none where they have none.
+/// Queries the members at `urls`. `tls` is `None` if TLS is disabled.
 pub async fn ask(urls: impl IntoIterator<Item = String>, tls: Option<&Credentials>) -> Answers {
     let mut asked: JoinSet<_> = urls.into_iter().map(|url| look(url, tls.cloned())).collect();
     let mut answers = Answers::default();
     while let Some(look) = asked.join_next().await {
-        // A look that panicked is a defect here, and a member that says nothing.
+        // A panic in a query is a bug, and counts as no response.
         answers.replaying |= matches!(&look, Ok(Err(status)) if status.message().contains(REPLAYING));
         let Ok(Ok((cluster, member, info, led))) = look else { continue };
         answers.clusters.insert(cluster);
@@ -76,7 +76,7 @@ pub async fn ask(urls: impl IntoIterator<Item = String>, tls: Option<&Credential
     answers
 }
 
-/// One member: its cluster, who it is, how it is, and what it says of all if it leads.
+/// Returns a member's cluster ID, member ID and status, and its view of the cluster if it is the leader.
 async fn look(
     url: String,
     tls: Option<Credentials>,
@@ -89,11 +89,11 @@ async fn look(
     if status.leader != header.member_id {
         return Ok((cluster, member, info, None));
     }
-    // Whoever leads no more by now is a member like any other.
+    // A member that has just lost leadership is treated as a follower.
     Ok((cluster, member, info, led(url, &channel, &status).await.ok().flatten()))
 }
 
-/// `deadline`: for each call.
+/// `deadline` applies to each call.
 pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Option<Channel> {
     let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT).timeout(deadline);
     let endpoint = match tls {

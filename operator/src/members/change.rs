@@ -1,4 +1,4 @@
-//! What changes a cluster. Each call goes to the leader that was asked right before.
+//! Requests that change a cluster. Each goes to the leader that was just queried.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use tonic::Status;
 use super::{Credentials, ask::connect};
 use crate::plan::MemberId;
 
-/// To replace a voter takes until the old one knows that it has left. Far below the patience of any cluster, after which a call
-/// counts as arrived ([`Wanted::patience_s`](crate::plan::Wanted::patience_s)).
+/// Allows for replacing a voter, which waits until the old voter learns of its removal. It is far below
+/// [`Wanted::patience_s`](crate::plan::Wanted::patience_s), after which a call is assumed to be no longer in flight.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,14 +32,14 @@ pub enum Change {
     MoveLeader {
         to: MemberId,
     },
-    /// History before this revision is forgotten.
+    /// Discard history before this revision.
     Compact {
         revision: i64,
     },
 }
 
 /// # Errors
-/// What the leader answers, or that it does not. It may have done it then.
+/// Fails if the leader returns an error or does not respond. The change may still have been applied.
 pub async fn change(leader_url: &str, tls: Option<&Credentials>, change: Change) -> Result<(), Status> {
     let channel = connect(leader_url, tls, DEADLINE).await;
     let channel = channel.ok_or_else(|| Status::unavailable("cannot connect to the leader"))?;

@@ -1,14 +1,14 @@
-//! TLS towards members.
+//! TLS configuration for connections to members.
 
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-/// What is shown to members, and whom to trust. In PEM form, and never printed.
+/// The client identity and trusted CAs, in PEM format. Never printed.
 #[derive(Clone)]
 pub struct Credentials {
     pub trusted: String,
     pub certificate: String,
     pub key: String,
-    /// A name that members' certificates have. They are reached by address, because names follow later than Pods.
+    /// The name to verify in member certificates. Connections use IP addresses, because DNS lags behind Pods.
     pub host: String,
 }
 

@@ -1,4 +1,4 @@
-//! Which certificates members will use in their next handshakes.
+//! Queries the certificates that members will use in their next handshakes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,15 @@ use super::{
 };
 use crate::plan::{Authority, Serial};
 
-/// The same at all ports of a member.
+/// The certificates loaded on all ports of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// SHA-256 of its certificate.
+    /// SHA-256 of the member's certificate.
     pub shown: [u8; 32],
     pub trusted: BTreeSet<Authority>,
 }
 
-/// Asks the members that are reached at these URLs. None: it does not answer, or has read only a part of its files.
+/// Queries the members at `urls`. A member maps to `None` if it does not respond or has loaded only some of its files.
 pub async fn loaded(
     urls: BTreeMap<Serial, Option<String>>,
     tls: Option<&Credentials>,

@@ -1,10 +1,10 @@
-//! The members of a cluster, over their client ports: what they say, and what they are asked to do.
+//! Queries and changes a cluster through its members' client ports.
 //!
 //! # Invariants
-//! - Only a leader that has just proven itself says who belongs to the cluster: its list is read linearizably. Whatever one
-//!   that is cut off from the others says counts for nothing.
-//! - No answer in time is no answer. Every call has a deadline, and all members are asked at the same time, so one that hangs
-//!   costs a look no more than that.
+//!
+//! - Membership comes only from a linearizable read on the leader, so a partitioned leader's view is ignored.
+//! - Every call has a deadline, and members are queried concurrently, so a hung member delays a reconciliation only by
+//!   that deadline.
 
 mod ask;
 mod change;

@@ -1,4 +1,4 @@
-//! Users and roles, as the leader has them.
+//! Reads and changes users and roles through the leader.
 
 use conclave_proto::{
     authpb::{self, permission::Type},
@@ -21,10 +21,10 @@ pub(super) async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result
     channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("cannot connect to the leader"))
 }
 
-/// What there is of users and roles.
+/// Returns the current users and roles.
 ///
 /// # Errors
-/// What the leader answers, or that it does not.
+/// Fails if the leader returns an error or does not respond.
 pub async fn rights(leader_url: &str, tls: Option<&Credentials>) -> Result<Found, Status> {
     let mut asks = reach(leader_url, tls).await?;
     let checked = asks.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
@@ -51,10 +51,10 @@ fn read(permission: authpb::Permission) -> (Range, Access) {
     ((permission.key.into(), permission.range_end.into()), access)
 }
 
-/// One after the other.
+/// Applies `changes` in order.
 ///
 /// # Errors
-/// What the leader answers, or that it does not. What came before is done then.
+/// Fails if the leader returns an error or does not respond. Earlier changes remain applied.
 pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Change>) -> Result<(), Status> {
     let mut asks = reach(leader_url, tls).await?;
     for change in changes {

@@ -1,24 +1,24 @@
-//! Since when nobody leads, and since when a member has not been heard of.
+//! Tracks how long a cluster has had no leader, and how long each member has been unreachable.
 //!
-//! This is kept in the process and nowhere else. An operator that starts anew counts from its first look, so it gives up on
-//! nobody too early.
+//! This state is only in memory. A restarted operator counts from its first observation, so it never gives up on a
+//! member too early.
 
 use std::collections::BTreeMap;
 
 use super::Answers;
 use crate::plan::MemberId;
 
-/// Of one cluster.
+/// The outage start times of one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Silences {
-    /// Nobody has led since then.
+    /// The time since which there has been no leader.
     nobody_leads_s: Option<u64>,
     noted_s: u64,
     silent_s: BTreeMap<MemberId, u64>,
 }
 
 impl Silences {
-    /// After each look. While nobody leads nobody says who is silent, so no silence begins or ends.
+    /// Records an observation. Only the leader reports reachability, so without one no member's outage starts or ends.
     pub fn note(&mut self, now_s: u64, answers: &Answers) {
         let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.noted_s, now_s));
         let Some(led) = &answers.led else {
@@ -33,7 +33,7 @@ impl Silences {
         self.silent_s = silent.map(|id| (id, self.silent_s.get(&id).copied().unwrap_or(now_s))).collect();
     }
 
-    /// None: somebody led when it was looked last.
+    /// Returns since when there has been no leader, or `None` if the last observation found one.
     #[must_use]
     pub fn nobody_leads_s(&self) -> Option<u64> {
         self.nobody_leads_s

@@ -1,7 +1,7 @@
-//! What is counted, and the port where Prometheus and the kubelet ask.
+//! The operator's metrics and health endpoints.
 //!
 //! # Invariants
-//! Series come and go with clusters: nothing is kept of a cluster that is no more.
+//! A cluster's series are removed when the cluster is deleted.
 
 mod serve;
 

@@ -1,4 +1,4 @@
-//! `/metrics`, and whether this process lives.
+//! Serves `/metrics` and the health checks.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -9,17 +9,17 @@ use tokio::{net::TcpListener, sync::Semaphore};
 
 use super::Metrics;
 
-/// Whoever scrapes keeps one connection, and the kubelet opens one at a time.
+/// Connection limit. A scraper keeps one connection, and the kubelet opens one at a time.
 const CONNECTIONS: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Answers as long as it is polled.
+/// Serves requests until the future is dropped.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
     let places = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
         let place = Arc::clone(&places).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
-            // Out of file descriptors, for example: it may pass.
+            // The error may be transient, such as running out of file descriptors.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
@@ -29,7 +29,7 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
             let answer = service_fn(|request| std::future::ready(answer(&request, &metrics)));
             let mut connection = http1::Builder::new();
             connection.timer(TokioTimer::new()).header_read_timeout(PATIENCE);
-            // Whoever hangs up gets no answer, which is no concern of ours.
+            // A client that disconnects is not an error for the operator.
             _ = connection.serve_connection(TokioIo::new(stream), answer).await;
         });
     }
@@ -38,7 +38,7 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
 fn answer<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (status, body) = match request.uri().path() {
         "/metrics" => metrics.text().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
-        // One that waits for its turn is as well as the one that leads.
+        // A standby operator is as healthy as the leader.
         "/livez" | "/readyz" => (200, "ok\n".to_owned()),
         _ => (404, "there are /metrics, /livez and /readyz\n".to_owned()),
     };

@@ -1,4 +1,4 @@
-//! Claims of disks.
+//! Converts volume claims into planner input.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use crate::{
     resource::{Unreadable, read_id},
 };
 
-/// Label: the id of the member that has run on it.
+/// Label: the ID of the member that has run on this disk.
 pub const MEMBER: &str = "conclave.dev/member";
 /// Label: the ID of that member's cluster.
 pub const CLUSTER_ID: &str = "conclave.dev/cluster-id";
-/// Label: it is kept for people.
+/// Label: the disk is retained for administrators.
 pub const KEPT: &str = "conclave.dev/kept";
 
-/// The disks of one cluster: claims that its selector finds.
+/// Converts the claims that match a cluster's selector.
 ///
 /// # Errors
-/// If one cannot be understood.
+/// Fails if a claim cannot be interpreted.
 pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>, Unreadable> {
     claims
         .iter()

@@ -1,4 +1,4 @@
-//! What the members say.
+//! Converts the members' responses into planner input.
 
 use crate::{
     manifest::Names,
@@ -7,7 +7,7 @@ use crate::{
     resource::ConclaveCluster,
 };
 
-/// `silences`: with these answers noted in them.
+/// `answers` must already be recorded in `silences`.
 #[must_use]
 pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silences: &Silences) -> Cluster {
     if answers.clusters.len() > 1 {
@@ -38,7 +38,7 @@ pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silence
     })
 }
 
-/// All but who it is. Of whom the leader says nothing, nothing good is assumed.
+/// Returns a member's state without its identity. Values that the leader did not report default to the worst case.
 fn listed(led: &Led, id: MemberId, silences: &Silences) -> Listed {
     let unknown = || Err("the leader has not confirmed it".to_owned());
     let (stop, remove) =

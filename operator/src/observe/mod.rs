@@ -1,8 +1,7 @@
-//! What Kubernetes and the members say, in the planner's words. Pure: objects come in, nothing is asked.
+//! Converts Kubernetes objects and member responses into planner input, without I/O.
 //!
 //! # Invariants
-//! Whatever cannot be understood stops the planner for this cluster ([`Unreadable`]), rather than look like something that is
-//! not there.
+//! State that cannot be interpreted stops planning for that cluster ([`Unreadable`]). It is never treated as absent.
 
 mod backoff;
 mod disks;

@@ -1,4 +1,4 @@
-//! One look, as a whole.
+//! Assembles a complete observation.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -17,30 +17,30 @@ use crate::{
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser, Unreadable},
 };
 
-/// What Kubernetes holds for one cluster. It has keys in it, so it cannot be printed.
+/// The Kubernetes objects of one cluster. It contains private keys, so it does not implement `Debug`.
 #[derive(Clone)]
 pub struct Objects {
     pub cluster: ConclaveCluster,
     pub pods: Vec<Pod>,
     pub claims: Vec<PersistentVolumeClaim>,
-    /// Those with the label of the cluster, whoever fills them.
+    /// All Secrets with the cluster's label, including externally managed ones.
     pub secrets: Vec<Secret>,
-    /// That people want done to it.
+    /// The operations that target the cluster.
     pub operations: Vec<ConclaveOperation>,
-    /// Who is to have rights in it.
+    /// The users declared for the cluster.
     pub users: Vec<ConclaveUser>,
-    /// By name; at least those that its Pods are on, if they exist.
+    /// Nodes by name, including every existing node that hosts one of the Pods.
     pub nodes: BTreeMap<String, Node>,
 }
 
 impl Objects {
-    /// Where its members can be asked, by address: names follow later than Pods.
+    /// Returns the members' client URLs. They use IP addresses, because DNS lags behind Pods.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.doors().into_values().flatten().collect()
     }
 
-    /// The same for each Pod. None: it has no address.
+    /// Returns each Pod's client URL, or `None` for a Pod without an address.
     #[must_use]
     pub fn doors(&self) -> BTreeMap<Serial, Option<String>> {
         let url = |pod: &Pod| {
@@ -56,10 +56,10 @@ impl Objects {
         self.secrets.iter().find(|secret| secret.name_any() == name)
     }
 
-    /// `silences`: with these answers noted in them.
+    /// Builds the planner's input. `answers` must already be recorded in `silences`.
     ///
     /// # Errors
-    /// If something cannot be understood.
+    /// Fails if the state cannot be interpreted.
     pub fn observed(&self, now_s: u64, answers: &Answers, silences: &Silences) -> Result<Observed, Unreadable> {
         let recovery = recovery(&self.cluster, &self.operations, now_s)?;
         if self.cluster.metadata.deletion_timestamp.is_none() {

@@ -1,4 +1,4 @@
-//! What people want done once.
+//! Converts one-off operations into planner input, and computes their status.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
@@ -12,13 +12,13 @@ use crate::{
     },
 };
 
-/// A request that could not be begun for so long is void: whoever made it had another day in mind.
+/// A request that cannot start within this time expires, because it may no longer be wanted.
 const HOLDS_S: u64 = 3_600;
 
-/// The recovery that was asked for last, if it still counts.
+/// Returns the newest recovery request that is still valid.
 ///
 /// # Errors
-/// If its uid cannot be understood.
+/// Fails if its UID is invalid.
 pub(super) fn recovery(
     cluster: &ConclaveCluster,
     operations: &[ConclaveOperation],
@@ -28,7 +28,7 @@ pub(super) fn recovery(
         Task::RecoverQuorum(asked) => Some((one, asked)),
         _ => None,
     });
-    // One that has begun is carried on, however long it takes.
+    // A recovery that has started never expires.
     let is_open = |one: &ConclaveOperation| match phase(one) {
         Phase::Pending => !is_old(&one.metadata, now_s),
         phase => !phase.is_over(),
@@ -40,14 +40,15 @@ pub(super) fn recovery(
     Ok(Some(Recovery { request, survivor }))
 }
 
-/// All else that has begun and is not over.
+/// Returns the running requests other than recoveries, oldest first.
 pub(super) fn requests(objects: &Objects) -> Vec<Request> {
     let mut begun: Vec<_> = objects.operations.iter().filter(|one| phase(one) == Phase::Running).collect();
     begun.sort_by_key(|one| (made_s(&one.metadata), one.name_any()));
     begun.into_iter().filter_map(|one| request(one, objects, 0)).collect()
 }
 
-/// `newest`: the revision that "now" is, if that has not been noted yet. None: it names nobody who could be meant.
+/// Converts an operation, or returns `None` if it is handled elsewhere or names no valid member. `newest` is the
+/// default compaction revision, used until one is recorded.
 fn request(operation: &ConclaveOperation, objects: &Objects, newest: i64) -> Option<Request> {
     let names = Names::of(&objects.cluster);
     match &operation.spec.task {
@@ -79,7 +80,7 @@ fn is_old(meta: &ObjectMeta, now_s: u64) -> bool {
     now_s.saturating_sub(made_s(meta)) > HOLDS_S
 }
 
-/// It is over for longer than anybody wanted to know of it.
+/// Returns whether a finished operation has outlived its TTL.
 #[must_use]
 pub fn is_forgotten(operation: &ConclaveOperation, now_s: u64) -> bool {
     let finished = operation.status.as_ref().and_then(|status| status.finished_at.as_ref());
@@ -87,10 +88,10 @@ pub fn is_forgotten(operation: &ConclaveOperation, now_s: u64) -> bool {
     finished.zip(kept_s).is_some_and(|(at, kept_s)| now_s >= seconds(at) + u64::from(kept_s.unsigned_abs()))
 }
 
-/// How far an operation is, by what was seen of its cluster.
+/// Computes an operation's status from an observation of its cluster.
 ///
 /// # Errors
-/// If its uid cannot be understood.
+/// Fails if its UID is invalid.
 pub fn progress_of(
     operation: &ConclaveOperation,
     objects: &Objects,

@@ -1,4 +1,4 @@
-//! Pods, and the nodes that they are on.
+//! Converts Pods and their nodes into planner input.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,22 @@ use crate::{
     resource::{Unreadable, seconds},
 };
 
-/// `EXIT_IDENTITY` of the server: the disk is not what its arguments say.
+/// The server's `EXIT_IDENTITY`: the disk does not match its arguments.
 const REFUSED: i32 = 78;
-/// People put it on a node that is off for good.
+/// The taint that administrators put on a node that is permanently down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The Pods of one cluster: those that its selector finds. `nodes`: all that there are, by name.
+/// Converts the Pods that match a cluster's selector. `nodes` holds the existing nodes by name.
 ///
 /// # Errors
-/// If one cannot be understood.
+/// Fails if a Pod cannot be interpreted.
 pub fn pods(pods: &[KubePod], nodes: &BTreeMap<String, Node>) -> Result<BTreeMap<Serial, Pod>, Unreadable> {
     let ours = pods.iter().filter_map(|pod| Some((serial_of(&pod.metadata)?, pod)));
     ours.map(|(serial, pod)| Ok((serial, read(pod, nodes)?))).collect()
 }
 
-/// The name of the node that it is on, if it has one yet.
+/// Returns the name of the Pod's node, if it is scheduled.
 #[must_use]
 pub fn node_of(pod: &KubePod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
@@ -48,7 +48,7 @@ fn read(pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable
         room: room_of(pod),
         state,
         since_s,
-        // Not on a node yet is not on one that is gone.
+        // An unscheduled Pod has not lost its node.
         node_gone: name.is_some() && node.is_none_or(is_off),
         zone: node.and_then(|node| node.labels().get(ZONE)).cloned().unwrap_or_default(),
     })
@@ -76,22 +76,21 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     if let Some(running) = server.state.as_ref().and_then(|state| state.running.as_ref()) {
         return (PodState::Running, running.started_at.as_ref().map_or(created_s, seconds));
     }
-    // Between two restarts the end of the last one tells.
+    // Between restarts, the last exit code decides.
     match code_and_time(server) {
         Some((REFUSED, at_s)) => (PodState::Refused, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
     }
 }
 
-/// Since when a backup cannot be put in, which comes before the server starts. It is tried again, and until that went well it
-/// has failed.
+/// Returns when the restore init container last failed. It counts as failed until a retry succeeds.
 fn not_restored_s(pod: &KubePod) -> Option<u64> {
     let before = pod.status.as_ref()?.init_container_statuses.as_deref()?;
     let (code, at_s) = code_and_time(before.iter().find(|container| container.name == RESTORE)?)?;
     (code != 0).then_some(at_s)
 }
 
-/// Exit code, and when.
+/// Returns the code and time of the last exit.
 fn code_and_time(container: &ContainerStatus) -> Option<(i32, u64)> {
     let end = last_end(container)?;
     Some((end.exit_code, end.finished_at.as_ref().map_or(0, seconds)))

@@ -1,4 +1,4 @@
-//! What the resource asks for, and what was noted in it.
+//! Converts the resource's spec and status into planner input.
 
 use kube::ResourceExt;
 
@@ -8,13 +8,13 @@ use crate::{
     resource::{self, ConclaveCluster, Strategy, Unreadable, read_version},
 };
 
-/// Annotation: the generation of the resource whose Pods may be exchanged, where the strategy is `Supervised`.
+/// Annotation: the generation approved for rollout under the `Supervised` strategy.
 pub const ROLL_OUT: &str = "conclave.dev/roll-out";
 
-/// Without what people want done once, which stands in resources of its own.
+/// Returns the desired state, without one-off operations, which are separate resources.
 ///
 /// # Errors
-/// If the size of the disks cannot be understood.
+/// Fails if the disk size is invalid.
 pub fn wanted(cluster: &ConclaveCluster) -> Result<Wanted, Unreadable> {
     let spec = &cluster.spec;
     let life = match spec {
@@ -50,7 +50,7 @@ fn rollout(cluster: &ConclaveCluster) -> Rollout {
 }
 
 /// # Errors
-/// If no operator of this version wrote it.
+/// Fails if this operator version cannot interpret the status.
 pub fn status(cluster: &ConclaveCluster) -> Result<Status, Unreadable> {
     let version = read_version(cluster.metadata.resource_version.as_deref().unwrap_or_default())?;
     match cluster.status.as_ref().and_then(|status| status.progress.as_ref()) {

@@ -2,8 +2,8 @@
 
 use super::observed::Observed;
 
-/// A quorum of the members that there are or that were asked for, whichever is more: while members come and go the count does
-/// not fall. None if it would only keep nodes from being drained.
+/// Returns a quorum of the current or desired voter count, whichever is larger, so that it does not drop during
+/// scaling. Returns `None` for a single member, where a budget would only block node drains.
 #[must_use]
 pub fn min_available(seen: &Observed) -> Option<usize> {
     let voters = seen.roster().map_or(0, |roster| roster.voters().count());

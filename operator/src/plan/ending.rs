@@ -1,5 +1,5 @@
-//! Clusters without Pods: those that rest, and those that go. Nobody is removed from the cluster for that: who rests comes
-//! back as a member, and a cluster that goes needs no majority to agree.
+//! Plans hibernation and deletion. Neither changes the membership: hibernated members return, and deletion needs no
+//! quorum.
 
 use super::{
     observed::{DiskState, Observed, Retention},
@@ -24,7 +24,7 @@ pub(super) fn tear_down(seen: &Observed) -> Plan {
     stop_all(seen, "the cluster is being deleted").or_else(disks).unwrap_or(Plan::Settled)
 }
 
-/// None when no Pod is left.
+/// Deletes the Pods. Returns `None` once all are gone.
 fn stop_all(seen: &Observed, why: &str) -> Option<Plan> {
     let next = seen.pods.keys().find_map(|serial| seen.delete_pod(*serial, why));
     next.or_else(|| seen.pods.keys().next().map(|serial| Plan::wait(format!("the Pod of {serial} to terminate"))))

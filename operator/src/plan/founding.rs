@@ -1,4 +1,4 @@
-//! How a cluster begins: by one seed, once.
+//! Bootstraps a cluster, exactly once, from one seed member.
 
 use super::{
     observed::{DiskState, Mode, Observed, PodState, Retention, Serial, Stage, Status},
@@ -24,7 +24,7 @@ pub(super) fn go_on(seen: &Observed, seed: Serial) -> Plan {
             return Plan::act(Step::CreateDisk { serial: seed, bytes }, format!("creating the disk of {seed}"));
         }
         Some(DiskState::Leaving) => return Plan::wait("the first member's disk to be deleted"),
-        // Nothing was ever served from it.
+        // The disk never served clients, so no data is lost.
         Some(DiskState::Lost) => {
             let gone = seen.let_go(
                 seed,
@@ -55,8 +55,8 @@ pub(super) fn go_on(seen: &Observed, seed: Serial) -> Plan {
     latch(seen, seed, seen.status.recovered).unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
 }
 
-/// Notes the id of the cluster in which this member has the only vote (a learner may have come by a call that was late), and before that on its disk who has run there. From here on the
-/// cluster is, whatever is lost.
+/// Labels the disk with its member, then records the ID of the cluster in which `only` is the sole voter (a delayed
+/// call may have added a learner). After this, the cluster is never bootstrapped again.
 pub(super) fn latch(seen: &Observed, only: Serial, recovered: Option<u128>) -> Option<Plan> {
     let roster = seen.roster()?;
     let Some((id, _)) = roster.find(only).filter(|_| roster.voters().all(|(_, voter)| voter.serial == Some(only)))

@@ -1,41 +1,42 @@
-//! What to do next for a cluster: everything that is known in, one step out, with the reason in words.
+//! The planner: maps an observation of a cluster to one next step and its reason.
 //!
-//! [`plan`] is a function. It knows no clock but `now_s`, reads and writes nothing, and answers the same question the same
-//! way. Rules are asked in order, and the first that has something to say decides; each is a function that can be read alone.
-//! After its step everything is looked at again, so no rule relies on what another one did before.
+//! [`plan`] is pure and deterministic, and its only clock is `now_s`. Rules are independent functions, tried in order
+//! until one applies. The cluster is observed again after each step, so no rule relies on an earlier one.
 //!
 //! # Invariants
-//! Shown by `tests/model_checker.rs`, which walks through everything that can happen to small clusters: Pods, disks and calls
-//! that come late, views that are old, operators that die.
+//! `tests/model_checker.rs` checks these exhaustively for small clusters, with delayed Pods, disks and calls, stale
+//! views and operator crashes.
 //!
-//! - *A cluster begins once.* [`Mode::Found`] is given in [`Stage::Founding`] only, and nothing leads back there. A Pod with
-//!   that mode never has company and never serves: it is exchanged as soon as the cluster is known, because the kubelet would
-//!   start it again on a disk that was emptied.
-//! - *Not heard of is not absent.* Without a leader nobody is added, removed or replaced, and no disk is deleted. Pods are
-//!   still made, all at once, because that is how a leader comes back.
-//! - *A quorum stays.* Who is stopped or removed is not needed for one, by the leader's own answer, asked again right before.
-//! - *What has run on a disk is never run on another one.* A member that lost its disk is replaced under a new serial.
-//! - *One thing at a time, noted before it is begun* ([`Operation`]). A note is carried out; or it is given up, and
-//!   then nothing is done for [`Wanted::patience_s`], because a call that an operator made before it died may still arrive.
-//! - *Whatever deletes names the very object*, by uid and version ([`Guard`]); a call that comes late finds another one.
-//! - *The size is what was asked for*, never what was seen.
+//! - *A cluster is bootstrapped once.* [`Mode::Found`] is used only in [`Stage::Founding`], which is never re-entered.
+//!   A Pod in that mode has no peers and serves no clients. It is replaced as soon as the cluster ID is known, because
+//!   the kubelet would restart it even on a wiped disk.
+//! - *Unreachable does not mean absent.* Without a leader, no member is added, removed or replaced, and no disk is
+//!   deleted. Missing Pods are still created, all at once, so that a leader can be elected.
+//! - *Quorum is preserved.* Just before a member is stopped or removed, the leader confirms that the quorum does not
+//!   need it.
+//! - *A member never moves to another disk.* A member that lost its disk is replaced under a new serial.
+//! - *One [`Operation`] runs at a time, and is recorded before it starts.* If it is abandoned, the planner waits for
+//!   [`Wanted::patience_s`], because a call from a crashed operator may still arrive.
+//! - *Every deletion specifies the UID and resource version* ([`Guard`]), so a delayed call cannot hit a newer object.
+//! - *The target size comes from the spec*, never from observation.
 //!
-//! # Life of a cluster
-//! 1. A seed founds it alone (`founding`). Its id is noted, its Pod is exchanged for one that refuses an empty disk.
-//! 2. Members are added one by one (`sizes`): noted, listed as a learner, given disk and Pod, marked, promoted (`operation`).
-//! 3. Pods that vanish are made again (`upkeep`), members whose disk is lost are replaced (`repair`), Pods of an old template
-//!    are exchanged, followers first (`sizes`).
-//! 4. A majority that is lost stays lost until a person names the survivor (`recovery`).
-//! 5. What people want done once is done beside all that, one thing after the other (`requests`).
-//! 6. It hibernates, or ends (`ending`); disks are deleted only if that was asked for.
+//! # Cluster lifecycle
+//!
+//! 1. A seed bootstraps the cluster alone (`founding`). The cluster ID is recorded, and the Pod is replaced by one that
+//!    rejects an empty disk.
+//! 2. Members are added one at a time (`sizes`): recorded, added as a learner, given a disk and Pod, labelled and
+//!    promoted (`operation`).
+//! 3. Missing Pods are recreated (`upkeep`), members with lost disks are replaced (`repair`), and outdated Pods are
+//!    replaced, followers first (`sizes`).
+//! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
+//! 5. One-off operations run alongside, one at a time (`requests`).
+//! 6. The cluster hibernates or is deleted (`ending`). Disks are deleted only on request.
 //! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
 //!
-//! Beside it two smaller answers: how many voters an eviction must leave (`budget`), and how an authority for certificates is
-//! exchanged (`trust`).
+//! In addition, `budget` computes the disruption budget, and `trust` plans CA rotation.
 //!
-//! # Not here
-//! Who reads and writes; how a Pod looks; services and backups. What the server makes sure of by itself: an id runs
-//! on one disk for ever, a removed member ends, a leader that stops hands over (`docs/peer-protocol.md`).
+//! I/O, Pod manifests, Services and backups are handled elsewhere. The server itself ensures that a member ID is bound
+//! to one disk, a removed member exits, and a stopping leader transfers leadership (`docs/peer-protocol.md`).
 
 mod observed;
 mod step;
@@ -62,7 +63,7 @@ pub use requests::{Answer, answer};
 pub use step::{Act, Blocked, Guard, Plan, Reason, Step};
 pub use trust::{Authority, Papers, Rotation, Trust, rotate};
 
-/// The next step. Total: whatever is seen, there is an answer.
+/// Returns the next step. Every observation yields a plan.
 #[must_use]
 pub fn plan(seen: &Observed) -> Plan {
     let plan = match (&seen.wanted.life, &seen.status.stage) {
@@ -82,6 +83,6 @@ pub fn plan(seen: &Observed) -> Plan {
         }
         (Life::Running, Stage::Running { cluster, operation }) => running::go_on(seen, *cluster, operation.as_ref()),
     };
-    // Whoever has an old view of what is asked for, or of what was noted, does nothing by it.
+    // Never act on a stale spec or status.
     plan.only_if(Guard::Status(seen.status.version))
 }

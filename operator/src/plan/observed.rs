@@ -1,24 +1,23 @@
-//! What the planner is told: what is asked for, what Kubernetes holds, and what the members say. Everything is keyed by the
-//! serial or the id of a member, never by its place in a list.
+//! The planner's input: the desired state, the Kubernetes objects and the members' responses. Members are keyed by
+//! serial or ID, never by list position.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
 
-/// Counts the members that a cluster ever had. Pod, disk and host name of a member are named by it, and it is never given
-/// to another one.
+/// A member's sequence number, which names its Pod, disk and host. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial(pub u32);
 
-/// Under which a member counts in its cluster; the cluster gives it out, and never twice.
+/// A member's ID. The cluster assigns it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
-/// One state of one object of Kubernetes: another object of the same name has another `uid`, and each change gives another
+/// Identifies one version of a Kubernetes object. Recreating the object changes `uid`, and every update changes
 /// `version` (`resourceVersion`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp {
@@ -44,7 +43,7 @@ impl fmt::Display for Request {
     }
 }
 
-/// One look at everything. Times are seconds since 1970.
+/// One observation of a cluster. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Observed {
     pub now_s: u64,
@@ -55,41 +54,41 @@ pub struct Observed {
     pub cluster: Cluster,
 }
 
-/// What the resource asks for.
+/// The desired state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Wanted {
     pub life: Life,
     pub replicas: u32,
-    /// Hash of all that a Pod is made of and that takes a new Pod to change. The operator's own version is no part of it, or
-    /// each upgrade of the operator would restart every cluster.
+    /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
+    /// upgrades restart no cluster.
     pub template: u64,
-    /// Hash of the processor and memory that a Pod is given, which those that run can be given in place.
+    /// Hash of a Pod's CPU and memory, which can change in place.
     pub room: u64,
-    /// Whether Pods that run may be exchanged for the sake of their template now.
+    /// Whether running Pods with an outdated template may be replaced now.
     pub rollout: Rollout,
     pub disk_bytes: u64,
-    /// What becomes of the disk of a member that has left.
+    /// Retention policy for the disk of a removed member.
     pub when_scaled: Retention,
-    /// What becomes of all disks when the resource is deleted.
+    /// Retention policy for all disks when the resource is deleted.
     pub when_deleted: Retention,
     /// Whether members that are lost may be replaced.
     pub repair: bool,
-    /// Who is silent for longer is lost. Longer than any call of an operator can be under way, so that nothing is given up
-    /// which may still happen.
+    /// A member that is unreachable for longer counts as lost. This exceeds the time that any operator call can be in
+    /// flight, so an abandoned call cannot take effect later.
     pub patience_s: u64,
-    /// For how long the others must have run before the next one is restarted.
+    /// How long the other members must have run before the next restart.
     pub min_ready_s: u64,
     pub recovery: Option<Recovery>,
-    /// Those that have begun and are not over, the oldest first.
+    /// The running requests, oldest first.
     pub requests: Vec<Request>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Life {
     Running,
-    /// Nothing is touched.
+    /// The operator makes no changes.
     Paused,
-    /// Disks without Pods.
+    /// Pods are deleted and disks are kept.
     Hibernating,
     /// The resource is being deleted.
     Deleted,
@@ -98,7 +97,7 @@ pub enum Life {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Rollout {
     Now,
-    /// Until what, in words: a maintenance window, the clusters before it, a person.
+    /// Waiting for the described event, such as a maintenance window, other clusters or an approval.
     Held(String),
 }
 
@@ -108,52 +107,53 @@ pub enum Retention {
     Delete,
 }
 
-/// Somebody asks for a new cluster out of what one member holds, and accepts that what only the others had is lost.
+/// A request to create a new cluster from one member's data, losing the writes that this member lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Recovery {
-    /// The uid of the request: each is carried out once.
+    /// The request's UID, which ensures that it runs only once.
     pub request: u128,
     pub survivor: Serial,
 }
 
-/// Something else that people want done once. Each asks for what can be seen, so nothing is noted of what was done for it.
+/// A one-off operation other than recovery. Its result is observable, so its progress is not recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
     Lead(Serial),
-    /// New Pods for these: those who were meant and whose Pods are still those of before.
+    /// Restart these members, whose Pods predate the request.
     Restart(BTreeSet<Serial>),
-    /// Another member takes its place.
+    /// Replace this member with a new one.
     Replace(Serial),
-    /// No revision before this one can be read afterwards.
+    /// Discard history before this revision.
     Compact(i64),
 }
 
-/// What operators note, in the status of the cluster's resource, before they act. The only memory that they have.
+/// The operator's only persistent state, written to the resource's status before acting.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
-    /// Of the whole resource, so that whoever read an older one can neither note anything nor act by it.
+    /// The resource version, which blocks writes and steps based on a stale read.
     pub version: u64,
     pub next_serial: Serial,
     pub stage: Stage,
-    /// When a member was last given up on suspicion.
+    /// When a member was last abandoned on a suspected, unproven loss.
     pub suspected_s: Option<u64>,
-    /// The last recovery that was carried out.
+    /// The UID of the last completed recovery.
     pub recovered: Option<u128>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Stage {
-    /// There is no cluster and never was one.
+    /// No cluster has been bootstrapped yet.
     New,
-    /// The seed may begin a cluster. This is the only stage in which anybody may.
+    /// The seed may bootstrap a cluster. No other stage allows that.
     Founding { seed: Serial },
-    /// The survivor's folder is being made into a new cluster; `remade` once that is done. `lost` is the one that it was of.
+    /// The survivor's data directory is being converted from cluster `lost` into a new cluster. `remade` is set once
+    /// that is done.
     Recovering { recovery: Recovery, lost: ClusterId, remade: bool },
-    /// There is a cluster, and whatever is missing is missing: it is never begun again.
+    /// The cluster exists and is never bootstrapped again, even if its data is lost.
     Running { cluster: ClusterId, operation: Option<Operation> },
 }
 
-/// What is under way with a member; one at a time.
+/// The member operation in progress. Only one runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Operation {
     pub since_s: u64,
@@ -162,7 +162,7 @@ pub struct Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// A new member comes; with `instead_of` it takes that one's vote.
+    /// Add a member, which replaces the voter `instead_of` if that is set.
     Add {
         serial: Serial,
         instead_of: Option<MemberId>,
@@ -170,26 +170,26 @@ pub enum Kind {
     Remove {
         member: MemberId,
     },
-    /// This Pod, in this state, is exchanged for a new one on the same disk.
+    /// Replace this exact version of the Pod, keeping its disk.
     Restart {
         serial: Serial,
         pod: Stamp,
     },
-    /// Nothing. An operation was given up, and a call of it may still be under way.
+    /// Wait, because a call of an abandoned operation may still be in flight.
     Quiet,
 }
 
-/// A claim of a disk (PersistentVolumeClaim).
+/// A member's `PersistentVolumeClaim`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Disk {
     pub stamp: Stamp,
-    /// Which member has run on it, as its label says. Nobody else ever will.
+    /// The member that has run on the disk, from its label. No other member will use it.
     pub member: Option<MemberId>,
     /// The cluster of that member. Older operators did not record it.
     pub cluster: Option<ClusterId>,
-    /// Asked for; that the file system has grown is the provisioner's affair.
+    /// The requested size. The provisioner is responsible for growing the file system.
     pub bytes: u64,
-    /// Its label says that it is kept for people, and no member runs on it.
+    /// The disk is labelled as retained, and no member runs on it.
     pub kept: bool,
     pub state: DiskState,
 }
@@ -197,9 +197,9 @@ pub struct Disk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DiskState {
     Sound,
-    /// What it claimed is gone for good.
+    /// The underlying volume is permanently gone.
     Lost,
-    /// It is being deleted.
+    /// The claim is being deleted.
     Leaving,
 }
 
@@ -208,35 +208,34 @@ pub struct Pod {
     pub stamp: Stamp,
     pub mode: Mode,
     pub template: u64,
-    /// None: Kubernetes cannot give it other ones in place.
+    /// Hash of the Pod's resources, or `None` if they cannot be changed in place.
     pub room: Option<u64>,
     pub state: PodState,
-    /// Since when it is in this state.
+    /// When the Pod entered this state.
     pub since_s: u64,
-    /// Its node is deleted, or marked as out of service: nothing runs there any more.
+    /// The node is deleted or marked out of service, so the Pod is no longer running.
     pub node_gone: bool,
     pub zone: String,
 }
 
-/// How the server in a Pod starts. It stands in the Pod's arguments, which last as long as the Pod and are good for every
-/// restart that the kubelet makes.
+/// The server's start mode. It is fixed in the Pod's arguments, so it also applies to every restart by the kubelet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Begins a cluster if the disk is empty, and goes on with what is on it otherwise. Clients are not let in there, and the
-    /// Pod is exchanged as soon as the cluster is known. The token is drawn for each Pod that is made, so that a cluster that
-    /// another one begins, made by a call that came late, has another id and is found out.
+    /// Bootstraps a cluster if the disk is empty, and resumes otherwise. The Pod gets no client traffic, and is
+    /// replaced as soon as the cluster ID is known. Each Pod has a random token, so a second bootstrap caused by a
+    /// delayed call is detected by its different cluster ID.
     Found,
-    /// Asks the cluster who it is if the disk is empty, and is refused if the id has run on another disk.
+    /// Obtains its identity from the cluster if the disk is empty. It is rejected if the ID has run on another disk.
     Join,
-    /// Refuses an empty disk, and one of another member if that is known.
+    /// Rejects an empty disk and, if the ID is known, another member's disk.
     Resume(Option<MemberId>),
-    /// Makes a new cluster out of what the disk holds, and ends.
+    /// Converts the disk's data into a new cluster, then exits.
     Recover,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PodState {
-    /// No container runs: no node, no image, or a crash after another.
+    /// No container is running: the Pod is unscheduled, lacks its image, or is crash-looping.
     Waiting,
     Running,
     /// A recovery Pod that finished its work.
@@ -247,20 +246,20 @@ pub enum PodState {
         /// Its predecessors ended too, so it is not recreated yet.
         backing_off: bool,
     },
-    /// It ended because of what is on its disk, or is not (exit code 78): no restart will help.
+    /// The server rejected the disk's contents (exit code 78). A restart will not help.
     Refused,
-    /// It is being deleted, and may run until that is done.
+    /// The Pod is being deleted, and may still be running.
     Leaving,
 }
 
-/// What the members say of themselves.
+/// The cluster's state as reported by its members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Cluster {
-    /// Nobody answers for a majority. Which members there are is not known, which does not mean that there are none.
+    /// No leader responds. The membership is unknown, not empty.
     Silent { since_s: u64 },
-    /// Members of different clusters answer.
+    /// Members of different clusters respond.
     Split(Vec<ClusterId>),
-    /// A leader that has just proven itself says who belongs to it.
+    /// The membership, from a leader that has just confirmed its leadership.
     Led(Roster),
 }
 
@@ -269,7 +268,7 @@ pub struct Roster {
     pub cluster: ClusterId,
     pub leader: MemberId,
     pub db_bytes: u64,
-    /// The newest one, and the oldest that can still be read.
+    /// The newest revision. `compacted` is the oldest readable one.
     pub revision: i64,
     pub compacted: i64,
     pub members: BTreeMap<MemberId, Listed>,
@@ -278,20 +277,20 @@ pub struct Roster {
 /// A member, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Listed {
-    /// By its host name; none if it is not one of the operator's.
+    /// Derived from the host name. `None` if the operator did not add the member.
     pub serial: Option<Serial>,
     pub voter: bool,
-    /// It has run: a disk has its id.
+    /// The member has started at least once, so a disk holds its ID.
     pub started: bool,
-    /// Since when it was not heard of.
+    /// When the member became unreachable.
     pub silent_since_s: Option<u64>,
-    /// Entries of the log that it lacks.
+    /// The number of log entries that the member lacks.
     pub lag: u64,
-    /// A learner that has enough of the log to vote.
+    /// The learner has caught up enough to be promoted.
     pub ready: bool,
     /// Its data differs from the others' (the alarm CORRUPT).
     pub corrupt: bool,
-    /// The leader's answer to `CanStop` and `CanRemove`: why not, if not.
+    /// The leader's responses to `CanStop` and `CanRemove`, with the reason for a rejection.
     pub stop: Result<(), String>,
     pub remove: Result<(), String>,
 }
@@ -313,35 +312,36 @@ impl Roster {
         self.members.iter().filter(|(_, member)| member.voter).map(|(id, member)| (*id, member))
     }
 
-    /// Whether a member may be stopped for a while. The only voter may: nobody else could serve meanwhile, whenever it is.
+    /// Checks whether a member may be stopped temporarily. A sole voter always may, because waiting cannot avoid the
+    /// outage.
     ///
     /// # Errors
-    /// Why not, in words.
+    /// Returns the reason why it may not.
     pub fn may_stop(&self, id: MemberId) -> Result<(), String> {
         let alone = self.voters().all(|(voter, _)| voter == id);
         self.members.get(&id).map_or(Ok(()), |member| if alone { Ok(()) } else { member.stop.clone() })
     }
 
     /// # Errors
-    /// Why it may not be removed, in words.
+    /// Returns the reason why the member may not be removed.
     pub fn may_remove(&self, id: MemberId) -> Result<(), String> {
         self.members.get(&id).map_or(Ok(()), |member| member.remove.clone())
     }
 }
 
 impl Observed {
-    /// If a leader answers.
+    /// Returns the membership, if a leader responded.
     #[must_use]
     pub fn roster(&self) -> Option<&Roster> {
         if let Cluster::Led(roster) = &self.cluster { Some(roster) } else { None }
     }
 
-    /// Another Pod would be made by now.
+    /// Returns whether the Pod's template or resources are outdated.
     pub(super) fn is_of_before(&self, pod: &Pod) -> bool {
         pod.template != self.wanted.template || pod.room != Some(self.wanted.room)
     }
 
-    /// Somebody asked for a new Pod, and it still has the old one.
+    /// Returns whether a requested restart of this member is pending.
     pub(super) fn is_to_restart(&self, serial: Serial) -> bool {
         self.wanted.requests.iter().any(|request| matches!(request, Request::Restart(old) if old.contains(&serial)))
     }

@@ -1,5 +1,5 @@
-//! What was noted is carried on from wherever it stands, and nothing else is begun meanwhile. How far it has come is seen, not
-//! remembered: each function asks for the first thing that is missing.
+//! Continues the recorded operation; no other starts meanwhile. Progress is observed, not stored: each function plans
+//! the first missing step.
 
 use super::{
     observed::{DiskState, Kind, MemberId, PodState, Serial, Stamp},
@@ -20,8 +20,8 @@ pub(super) fn go_on(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// Listed, then given a disk and (by `upkeep`) a Pod, then a vote. Listed first, so that whatever disk or Pod is not of a
-/// listed member is a leftover.
+/// Adds a learner, creates its disk and (in `upkeep`) its Pod, then promotes it. The membership changes first, so any
+/// disk or Pod without a member is a leftover.
 fn add(run: &Run<'_>, serial: Serial, instead_of: Option<MemberId>, since_s: u64) -> Plan {
     let seen = run.seen;
     let Some((id, member)) = run.roster.find(serial) else {
@@ -57,7 +57,7 @@ fn add(run: &Run<'_>, serial: Serial, instead_of: Option<MemberId>, since_s: u64
     repair::give_up_learner(run, serial, id, since_s).unwrap_or_else(|| Plan::wait(format!("{serial} to catch up")))
 }
 
-/// Its Pod and its disk are leftovers from then on.
+/// Removes a member, after which its Pod and disk are leftovers.
 fn remove(run: &Run<'_>, id: MemberId, overdue: bool) -> Plan {
     if !run.roster.members.contains_key(&id) {
         return run.end(format!("member {:x} was removed", id.0));
@@ -72,10 +72,10 @@ fn remove(run: &Run<'_>, id: MemberId, overdue: bool) -> Plan {
     }
 }
 
-/// The very Pod that was noted is deleted, or none: a call that comes late finds another one, or the same in another version.
+/// Deletes only the recorded version of the Pod, so a delayed call cannot hit a newer one.
 fn restart(run: &Run<'_>, serial: Serial, noted: Stamp, overdue: bool) -> Plan {
     let Some((id, member)) = run.roster.find(serial) else { return run.end(format!("{serial} is no longer a member")) };
-    // The noted Pod is as good as gone, so no call that is under way can do anything.
+    // The recorded Pod is gone or terminating, so calls in flight are harmless.
     let go_on = |why: String| if overdue { run.end(format!("timed out waiting for {why}")) } else { Plan::wait(why) };
     let pod = run.seen.pods.get(&serial);
     let Some(old) = pod.filter(|pod| pod.stamp.uid == noted.uid) else {
@@ -99,7 +99,7 @@ fn restart(run: &Run<'_>, serial: Serial, noted: Stamp, overdue: bool) -> Plan {
     }
 }
 
-/// Its last call may have been made a moment ago, however old the note is. So nothing is done for as long as a call can take.
+/// Abandons the operation and waits for calls in flight to time out. Even an old operation may have just made a call.
 fn give_up(run: &Run<'_>, why: &str) -> Plan {
     run.begin(Kind::Quiet, format!("operation postponed: {why}"))
 }

@@ -1,7 +1,7 @@
-//! A majority is gone for good: a new cluster out of what one member holds, when a person says so and names that member.
+//! Recovers from permanent quorum loss by creating a new cluster from the survivor that a user names.
 //!
-//! The others are stopped before it begins. Otherwise one that comes back could find a majority of the old cluster, and there
-//! would be two. Their disks are labelled as kept before the new cluster is known, because from then on nobody is a member of it.
+//! The other members are stopped first, or they could regain a quorum and cause a split brain. Their disks are labelled
+//! as retained before the new cluster is recorded, because they would then count as leftovers.
 
 use super::{
     founding,
@@ -12,7 +12,7 @@ use super::{
     upkeep,
 };
 
-/// If it was asked for, was not done before, and nobody has led for so long that nobody will.
+/// Starts a requested recovery that has not run before, once the cluster has had no leader for `patience_s`.
 pub(super) fn begin(seen: &Observed, lost: ClusterId) -> Option<Plan> {
     let recovery = seen.wanted.recovery.filter(|recovery| seen.status.recovered != Some(recovery.request))?;
     let Cluster::Silent { since_s } = seen.cluster else { return None };
@@ -35,8 +35,8 @@ fn may_survive(seen: &Observed, serial: Serial) -> bool {
     seen.disks.get(&serial).is_some_and(|disk| !disk.kept && disk.member.is_some() && disk.state == DiskState::Sound)
 }
 
-/// Until the new cluster is known the old one is not given up: if it has a leader after all, if the survivor is lost too, or if
-/// another one is named, everything is as it was before.
+/// Returns whether to cancel the recovery: the old cluster has a leader, the survivor is lost too, or another recovery
+/// was requested. This is possible until the new cluster is recorded.
 fn is_void(seen: &Observed, recovery: Recovery, lost: ClusterId) -> bool {
     let leads = seen.roster().is_some_and(|roster| roster.cluster == lost);
     let another = seen.wanted.recovery.is_some_and(|asked| asked.request != recovery.request);
@@ -46,7 +46,7 @@ fn is_void(seen: &Observed, recovery: Recovery, lost: ClusterId) -> bool {
 pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade: bool) -> Plan {
     let survivor = recovery.survivor;
     if is_void(seen, recovery, lost) {
-        // Pods that were to be stopped may still be: nothing else is begun meanwhile.
+        // Pod deletions may still be in flight, so wait before starting another operation.
         let operation = Some(Operation { since_s: seen.now_s, kind: Kind::Quiet });
         let stage = Stage::Running { cluster: lost, operation };
         return seen.enter(
@@ -87,7 +87,7 @@ pub(super) fn go_on(seen: &Observed, recovery: Recovery, lost: ClusterId, remade
     }
 }
 
-/// None when nobody but the survivor is left.
+/// Deletes all Pods except the survivor's. Returns `None` once they are gone.
 fn stop_others(seen: &Observed, survivor: Serial) -> Option<Plan> {
     let others = || seen.pods.keys().copied().filter(|serial| *serial != survivor);
     let why = |serial: Serial| format!("stopping {serial} so that the old cluster cannot return");

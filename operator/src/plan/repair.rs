@@ -1,5 +1,5 @@
-//! Who is lost, and what becomes of him: another member takes his vote, under another serial, on another disk. The old one keeps
-//! the vote until the new one has the data, so that no quorum becomes smaller or is missed twice.
+//! Detects lost members and replaces them, using a new serial and disk. The old member stays a voter until the new one
+//! has caught up, so the replacement never weakens the quorum.
 
 use super::{
     observed::{DiskState, Kind, Listed, MemberId, PodState, Serial, Status},
@@ -7,17 +7,17 @@ use super::{
     step::{Plan, Reason},
 };
 
-/// Members are given up on mere suspicion at most this often. Whatever makes one slow may make the next one slow too, and each
-/// replacement copies all data.
+/// Minimum interval between replacements for a suspected loss. The cause of one member's slowness may affect the next,
+/// and each replacement copies all data.
 const BETWEEN_SUSPICIONS_S: u64 = 3_600;
 
-/// At this pace a learner is given time to copy the data: a tenth of what a slow network takes.
+/// The copy rate assumed for a learner's deadline: a tenth of a slow network's throughput.
 const SLOWEST_COPY_BYTES_PER_S: u64 = 1 << 20;
 
 enum Loss {
-    /// It cannot come back: what it has promised is gone.
+    /// The member cannot return, because data that it acknowledged is gone.
     Proven(String),
-    /// It was silent for too long.
+    /// The member has been unreachable for too long.
     Suspected(String),
 }
 
@@ -42,14 +42,14 @@ fn may_suspect(run: &Run<'_>) -> bool {
     long_ago && template_works(run)
 }
 
-/// Somebody runs well on what a new member would be made of. Otherwise the template may be what is wrong, and a new member would
-/// not start either.
+/// Returns whether a healthy voter runs the current template. If not, the template may be broken, and a new member
+/// would not start either.
 pub(super) fn template_works(run: &Run<'_>) -> bool {
     let is_new = |member| run.pod_of(member).is_some_and(|pod| pod.template == run.seen.wanted.template);
     run.roster.voters().any(|(_, member)| run.is_steady(member) && is_new(member))
 }
 
-/// One voter at a time.
+/// Replaces lost voters, one at a time.
 pub(super) fn replace_lost(run: &Run<'_>) -> Option<Plan> {
     if !run.seen.wanted.repair {
         return None;
@@ -63,7 +63,7 @@ pub(super) fn replace_lost(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// What is said of voters that are lost and not replaced.
+/// Explains why a lost voter is not being replaced.
 pub(super) fn not_replaced(run: &Run<'_>) -> Option<Plan> {
     run.roster.voters().find_map(|(_, member)| match loss(run, member) {
         Some(Loss::Proven(why) | Loss::Suspected(why)) if !run.seen.wanted.repair => Some(Plan::blocked(
@@ -84,7 +84,7 @@ pub(super) fn not_replaced(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// A learner that takes far longer than its data needs. The more data, the more time.
+/// Removes a learner that misses its catch-up deadline, which grows with the database size.
 pub(super) fn give_up_learner(run: &Run<'_>, serial: Serial, id: MemberId, since_s: u64) -> Option<Plan> {
     let time_s = run.seen.wanted.patience_s + run.roster.db_bytes / SLOWEST_COPY_BYTES_PER_S;
     (run.seen.has_passed(since_s, time_s) && may_suspect(run)).then(|| {

@@ -1,8 +1,7 @@
-//! What people want done once, besides a recovery: whether it can be, how far it is, and the steps that it takes.
+//! Validates, tracks and plans one-off operations other than recovery.
 //!
-//! A request is accepted first, which is noted in its own status, and only then is anything done for it. How far it is can be
-//! seen: in Pods that are younger than it, in a member that is no more, in history that is gone. So an operator that dies in the
-//! middle leaves nothing that would be done twice.
+//! A request's acceptance is recorded in its status before any step runs. Its progress is observed from Pod ages, the
+//! membership or the compacted revision, so an operator crash repeats no work.
 
 use super::{
     observed::{Kind, Life, Listed, MemberId, Observed, Operation, PodState, Request, Roster, Serial, Stage},
@@ -11,19 +10,20 @@ use super::{
     step::{Guard, Plan, Step},
 };
 
-/// What is to be said of a request now.
+/// The current status of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// For what, in words. It has not begun.
+    /// Not started, and waiting for the described event.
     Waits(String),
-    /// Why it will never be done.
+    /// Permanently rejected for this reason.
     Refused(String),
-    /// It is accepted, and not done yet.
+    /// Accepted and in progress.
     Runs,
     Done,
 }
 
-/// `begun`: it was accepted before, so what its own steps cost for a while is no reason against it.
+/// Returns a request's status. `begun` means that it was already accepted, so disruption from its own steps does not
+/// block it.
 #[must_use]
 pub fn answer(seen: &Observed, request: &Request, begun: bool) -> Answer {
     let (Some(roster), Stage::Running { operation, .. }) = (seen.roster(), &seen.status.stage) else {
@@ -45,7 +45,7 @@ fn is_done(roster: &Roster, operation: Option<&Operation>, request: &Request) ->
     match request {
         Request::Lead(serial) => roster.find(*serial).is_some_and(|(id, _)| id == roster.leader),
         Request::Restart(old) => {
-            // The last one has a new Pod, and may not be back yet.
+            // The last member has a new Pod but may not have rejoined yet.
             old.is_empty() && !operation.is_some_and(|operation| matches!(operation.kind, Kind::Restart { .. }))
         }
         Request::Replace(serial) => roster.find(*serial).is_none(),
@@ -54,7 +54,7 @@ fn is_done(roster: &Roster, operation: Option<&Operation>, request: &Request) ->
 }
 
 /// # Errors
-/// Why it cannot be done, or not now.
+/// Returns why the request is rejected or must wait.
 fn objection(seen: &Observed, roster: &Roster, request: &Request) -> Result<(), Answer> {
     let refused = |why| Err(Answer::Refused(why));
     match request {
@@ -68,7 +68,7 @@ fn objection(seen: &Observed, roster: &Roster, request: &Request) -> Result<(), 
             if seen.pods.get(serial).is_some_and(|pod| pod.state == PodState::Refused) {
                 return refused(format!("{serial} cannot start from its disk, so a restart will not help; replace it"));
             }
-            // Often only for a moment: a leader that has just begun does not know yet how far the others are.
+            // Often transient: a new leader does not know its followers' progress yet.
             let needed = |why| Answer::Waits(format!("a quorum without {serial}: {why}"));
             roster.may_stop(id).map_err(needed)
         }),
@@ -89,14 +89,14 @@ fn no_member(serial: Serial) -> String {
     format!("{serial} does not belong to the cluster")
 }
 
-/// What is said when nothing can be done for one that is not done.
+/// Returns a wait if an unfinished request has no possible step.
 pub(super) fn not_done(run: &Run<'_>) -> Option<Plan> {
     let open = run.seen.wanted.requests.iter().any(|request| answer(run.seen, request, true) == Answer::Runs);
     open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
-/// As if it were lost, but it keeps its vote until the new one has the data. Who is well is not given up for a template on which
-/// nobody runs.
+/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Requires a healthy member on
+/// the current template.
 pub(super) fn replace(run: &Run<'_>) -> Option<Plan> {
     let (serial, id) = run.seen.wanted.requests.iter().find_map(|request| match request {
         Request::Replace(serial) => Some((*serial, voter(run.roster, *serial).ok()?.0)),
@@ -115,8 +115,7 @@ pub(super) fn compact(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// The oldest of such requests only: the next one has its turn when this one is over, or two would take leadership from each
-/// other.
+/// Handles only the oldest leadership request, because two would keep undoing each other.
 pub(super) fn lead(run: &Run<'_>) -> Option<Plan> {
     let serial = run.seen.wanted.requests.iter().find_map(|request| match request {
         Request::Lead(serial) => Some(*serial),

@@ -1,4 +1,4 @@
-//! A cluster that is there: the order in which its affairs are seen to.
+//! Plans for an existing cluster by applying rules in priority order.
 
 use super::{
     adoption,
@@ -18,7 +18,8 @@ pub(super) struct Run<'a> {
     pub(super) operation: Option<&'a Operation>,
 }
 
-/// The first that has something to say decides. What can fail for good without harm comes last, so that it holds nothing up.
+/// The first rule that applies wins. Steps that can fail permanently but harmlessly come last, so that they block no
+/// others.
 const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     |run| adoption::check_addresses(run.seen, run.roster),
     upkeep::mark_disks,
@@ -60,7 +61,7 @@ fn split(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
     )
 }
 
-/// Everything that could bring a leader back by itself is done.
+/// Handles a leaderless cluster once no automatic remedy is left.
 fn silent(seen: &Observed, since_s: u64) -> Plan {
     if !seen.has_passed(since_s, seen.wanted.patience_s) {
         return Plan::wait("the members to elect a leader");
@@ -94,7 +95,7 @@ impl Run<'_> {
         pod.mode == Mode::Found || pod.template != self.seen.wanted.template || pod.room.is_none()
     }
 
-    /// It is heard of, and its Pod has run for a while.
+    /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
     pub(super) fn is_steady(&self, member: &Listed) -> bool {
         let runs = |pod: &Pod| {
             pod.state == PodState::Running && self.seen.has_passed(pod.since_s, self.seen.wanted.min_ready_s)
@@ -102,7 +103,7 @@ impl Run<'_> {
         member.is_heard() && member.serial.is_none_or(|_| self.pod_of(member).is_some_and(runs))
     }
 
-    /// Whoever is to go hands leadership over before. None if it does not lead, or nobody else could.
+    /// Transfers leadership away from `from`. Returns `None` if it is not the leader or there is no candidate.
     pub(super) fn hand_over(&self, from: MemberId) -> Option<Plan> {
         let others = self.roster.voters().filter(|(id, member)| *id != from && member.is_heard());
         let (to, _) = others.min_by_key(|(id, member)| (member.lag, *id)).filter(|_| self.roster.leader == from)?;
@@ -113,7 +114,7 @@ impl Run<'_> {
         self.note(Some(kind), self.seen.status.clone(), why)
     }
 
-    /// With a serial that nobody had.
+    /// Starts adding a member under an unused serial.
     pub(super) fn begin_adding(&self, instead_of: Option<MemberId>, suspected: bool, why: impl Into<String>) -> Plan {
         let serial = adoption::unused_serial(self.seen);
         let mut status = Status { next_serial: Serial(serial.0 + 1), ..self.seen.status.clone() };
@@ -133,7 +134,7 @@ impl Run<'_> {
         Plan::act(Step::Note(Status { stage, ..status }), why)
     }
 
-    /// No rule has anything to do. Why is the cluster not yet what was asked for, if it is not?
+    /// When no rule applies, explains any remaining difference from the spec.
     fn rest(&self) -> Plan {
         if let Some((id, _)) = self.roster.members.iter().find(|(_, member)| member.serial.is_none()) {
             return Plan::blocked(

@@ -1,4 +1,4 @@
-//! How many members there are, and of which template.
+//! Plans scaling and rolling restarts.
 
 use std::cmp::Reverse;
 
@@ -8,8 +8,8 @@ use super::{
     step::Plan,
 };
 
-/// One voter less, as long as there are more than were asked for: who is not well first, then who shares a zone with most
-/// others, then the newest. Not the leader if there is a choice.
+/// Removes one surplus voter. Prefers, in order: an unhealthy member, one in the most crowded zone, a follower, the
+/// newest.
 pub(super) fn shrink(run: &Run<'_>) -> Option<Plan> {
     if run.roster.voters().count() <= run.wants() {
         return None;
@@ -23,8 +23,8 @@ pub(super) fn shrink(run: &Run<'_>) -> Option<Plan> {
     Some(run.begin(Kind::Remove { member: id }, format!("scaling to {} members", run.wants())))
 }
 
-/// One Pod that is not as it was asked for, or that somebody wants exchanged: who is silent first, then who lacks most, the leader
-/// last. All other voters must be well, which is more than a quorum: while one is missing anyway, nothing that can wait is done.
+/// Restarts one Pod that is outdated or requested: unreachable members first, then by descending lag, the leader last.
+/// All other voters must be healthy, not only a quorum, because a restart can wait.
 pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
     let due = run.roster.members.iter().filter_map(|(id, member)| {
         let (serial, pod) = (member.serial?, run.pod_of(member)?);
@@ -33,7 +33,7 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
     });
     let (id, _, serial, pod, why) =
         due.min_by_key(|&(id, member, ..)| (id == run.roster.leader, member.is_heard(), Reverse(member.lag), id))?;
-    // Whoever is alone gets company first, if he may have it: then nothing stops. A seed may not.
+    // Scale up a sole member first to avoid downtime. A seed must not have peers.
     if pod.mode != Mode::Found && run.is_alone(id) && run.wants() > 1 {
         return None;
     }
@@ -44,10 +44,10 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
     Some(run.begin(Kind::Restart { serial, pod: pod.stamp }, format!("{serial} {why}")))
 }
 
-/// None: its Pod may stay, for now at least.
+/// Returns why the Pod must restart now, if it must.
 fn why_restart(run: &Run<'_>, serial: Serial, pod: &Pod) -> Option<&'static str> {
     if pod.mode == Mode::Found {
-        // It can wait for nobody, and nobody is let in before.
+        // This cannot be deferred: no member or client is admitted until the restart.
         return Some("restarts without its bootstrap flags");
     }
     if run.seen.is_to_restart(serial) {
@@ -57,7 +57,7 @@ fn why_restart(run: &Run<'_>, serial: Serial, pod: &Pod) -> Option<&'static str>
     is_time.then_some("restarts because its Pod is outdated")
 }
 
-/// One voter more, as long as there are fewer than were asked for. That somebody is not well is no reason against it.
+/// Adds one voter if there are too few, even while a member is unhealthy.
 pub(super) fn grow(run: &Run<'_>) -> Option<Plan> {
     let founding = run.seen.pods.values().any(|pod| pod.mode == Mode::Found);
     let wanted = run.roster.voters().count() < run.wants() && !founding;

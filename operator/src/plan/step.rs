@@ -1,4 +1,4 @@
-//! What the planner answers: one step, with what must still be true when it is taken.
+//! The planner's output: one step and its preconditions.
 
 use super::observed::{
     ClusterId, DiskState, MemberId, Mode, Observed, PodState, Request, Retention, Serial, Stage, Stamp, Status,
@@ -7,18 +7,18 @@ use super::observed::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Plan {
     Act(Box<Act>),
-    /// For what, in words. Everything that is looked at wakes the planner again.
+    /// Waiting for the described event. Any observed change runs the planner again.
     Wait(String),
-    /// Nothing goes on without a person.
+    /// Manual intervention is required.
     Blocked(Blocked),
-    /// Everything is as it was asked for.
+    /// The cluster matches its spec.
     Settled,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Act {
     pub step: Step,
-    /// In words.
+    /// A human-readable reason.
     pub why: String,
     pub guards: Vec<Guard>,
 }
@@ -61,7 +61,7 @@ impl Reason {
         Self::UnknownMember,
     ];
 
-    /// Which condition is not as it should be.
+    /// Returns the condition that this reason affects.
     #[must_use]
     pub const fn condition(self) -> &'static str {
         match self {
@@ -78,9 +78,9 @@ impl Reason {
 /// One write, to Kubernetes or to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Writes the status, if it is still of the version that it names.
+    /// Writes the status, provided the resource version is unchanged.
     Note(Status),
-    /// Fails if there is one of this name, as all that creates.
+    /// Like all create steps, fails if the name exists.
     CreateDisk {
         serial: Serial,
         bytes: u64,
@@ -95,23 +95,23 @@ pub enum Step {
         serial: Serial,
         bytes: u64,
     },
-    /// Labels the disk as one that is kept for people.
+    /// Labels the disk as retained.
     KeepDisk {
         serial: Serial,
     },
     DeleteDisk {
         serial: Serial,
     },
-    /// Of the template that is wanted now.
+    /// Creates a Pod from the current template.
     CreatePod {
         serial: Serial,
         mode: Mode,
     },
-    /// Gives it the processor and memory that are wanted now, if Kubernetes can without a restart, and has it say so if not.
+    /// Resizes the Pod's CPU and memory in place, or marks it for replacement if that is impossible.
     ResizePod {
         serial: Serial,
     },
-    /// `force`: without waiting for its node, which is gone.
+    /// Deletes the Pod. `force` skips waiting for its node, which is gone.
     DeletePod {
         serial: Serial,
         force: bool,
@@ -133,35 +133,36 @@ pub enum Step {
     MoveLeader {
         to: MemberId,
     },
-    /// Forgets all history before this revision.
+    /// Discards all history before this revision.
     Compact {
         revision: i64,
     },
 }
 
-/// What must be true when a step is taken, whatever was seen when it was planned.
+/// A precondition that must still hold when the step executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Guard {
-    /// The cluster's resource is of this version: nobody has noted or asked for anything since.
+    /// The resource has this version, so neither its spec nor its status has changed.
     Status(u64),
     Disk(Serial, Stamp),
     Pod(Serial, Stamp),
-    /// The cluster has a leader, who lists no such member.
+    /// The cluster has a leader, and this serial is not in the membership.
     Unlisted(Serial),
     /// There is no disk and no Pod of this serial.
     Unused(Serial),
     /// There is no other Pod of this cluster.
     OnlyPod(Serial),
-    /// The node of its Pod is gone, so nothing runs there any more.
+    /// The Pod's node is gone, so the Pod is no longer running.
     NodeGone(Serial),
     MayStop(MemberId),
     MayRemove(MemberId),
-    /// Somebody wants it to lead. Whoever did lead since then may have lost that again, which is nobody's wish any more.
+    /// The leadership request is still open. A finished request must not be repeated if the member loses leadership
+    /// again.
     AskedToLead(Serial),
 }
 
 impl Guard {
-    /// Whether it is true of what was read from the API server and from the leader, not from a cache.
+    /// Checks the precondition against `live`, which must come from the API server and the leader, not from a cache.
     #[must_use]
     pub fn holds(&self, live: &Observed) -> bool {
         match *self {
@@ -178,8 +179,8 @@ impl Guard {
         }
     }
 
-    /// Whether the call itself carries it, so that it is true when the call takes effect, however late. All others are read
-    /// right before the call.
+    /// Returns whether the call itself enforces the precondition, however late it arrives. Other preconditions are
+    /// checked just before the call.
     #[must_use]
     pub fn travels_with(&self, step: &Step) -> bool {
         match self {
@@ -203,7 +204,7 @@ impl Plan {
         Self::Blocked(Blocked { reason, message: message.into(), what_to_do: what_to_do.into() })
     }
 
-    /// With one more thing that must be true.
+    /// Adds a precondition.
     pub(super) fn only_if(mut self, guard: Guard) -> Self {
         if let Self::Act(act) = &mut self {
             act.guards.push(guard);
@@ -212,9 +213,9 @@ impl Plan {
     }
 }
 
-/// The writes that more than one rule makes, each with the guards that it never goes without.
+/// Steps shared by several rules, each with its mandatory preconditions.
 impl Observed {
-    /// None if it is on its way already, and its node may still answer.
+    /// Deletes a Pod. Returns `None` if it is already terminating and its node may still respond.
     pub(super) fn delete_pod(&self, serial: Serial, why: impl Into<String>) -> Option<Plan> {
         let pod = self.pods.get(&serial)?;
         let force = pod.state == PodState::Leaving;
@@ -225,7 +226,7 @@ impl Observed {
         }
     }
 
-    /// What `retention` says of a disk that no member needs. None if that is done, or under way.
+    /// Applies `retention` to an unused disk. Returns `None` if that is done or in progress.
     pub(super) fn let_go(&self, serial: Serial, retention: Retention, why: impl Into<String>) -> Option<Plan> {
         let disk = self.disks.get(&serial).filter(|disk| !disk.kept && disk.state != DiskState::Leaving)?;
         let step = match retention {
@@ -235,7 +236,7 @@ impl Observed {
         Some(Plan::act(step, why).only_if(Guard::Disk(serial, disk.stamp)))
     }
 
-    /// Labels the disk with the member that runs on it, if it does not say so.
+    /// Labels the disk with its member, unless the labels are already correct.
     pub(super) fn mark_disk(&self, serial: Serial, member: MemberId) -> Option<Plan> {
         let cluster = self.roster()?.cluster;
         let disk =

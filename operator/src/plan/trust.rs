@@ -1,18 +1,18 @@
-//! Another authority for certificates, without a moment in which one member distrusts another, or the operator distrusts all:
-//! first everybody trusts both, then certificates are signed by the new one, and only then the old one is forgotten.
+//! Plans CA rotation without interrupting trust among members and the operator: trust both CAs, reissue certificates
+//! from the new one, then remove the old one.
 //!
-//! Files reach a member when its kubelet and its watch of them get there, so each phase begins when all members say that they
-//! have loaded what the one before it gave them.
+//! Files reach members after a delay, so each phase starts only when all members report that they have loaded the
+//! previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::observed::Serial;
 
-/// SHA-256 of the certificate of an authority.
+/// SHA-256 of a CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Authority(pub [u8; 32]);
 
-/// What a member is given, or has loaded.
+/// The trusted CAs and the issuer that a member is given or has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Papers {
     pub trusted: BTreeSet<Authority>,
@@ -21,22 +21,22 @@ pub struct Papers {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trust {
-    /// Who is to sign.
+    /// The CA that should sign certificates.
     pub wanted: Authority,
-    /// What is in the secrets of this cluster.
+    /// The contents of the cluster's Secrets.
     pub given: Papers,
-    /// None: it does not answer, and may run on what it had.
+    /// `None` for a member that does not respond and may still use older certificates.
     pub loaded: BTreeMap<Serial, Option<Papers>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
-    /// Add it to what everybody trusts, the operator too.
+    /// Add this CA to all bundles, including the operator's.
     Trust(Authority),
-    /// Sign all certificates anew by it.
+    /// Reissue all certificates from this CA.
     Sign(Authority),
     Forget(Authority),
-    /// For this member to load what it was given.
+    /// Wait for this member to load its certificates.
     Await(Serial),
     Done,
 }

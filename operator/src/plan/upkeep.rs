@@ -1,4 +1,4 @@
-//! What is put right whenever it is seen: Pods that are missing, disks that do not say whose they are, what members left behind.
+//! Routine fixes: recreates missing Pods, labels disks, and cleans up after removed members.
 
 use super::{
     observed::{DiskState, Kind, Mode, Observed, Pod, PodState, Retention, Roster, Serial},
@@ -6,12 +6,11 @@ use super::{
     step::{Guard, Plan, Step},
 };
 
-/// A member with a disk has a Pod. All are made at once, and none waits for another to be ready: members need each other to
-/// become so. Without a roster every disk counts.
+/// Ensures that each member with a disk has a Pod. It does not wait for readiness, because members need each other to
+/// become ready. If the membership is unknown, every disk counts.
 ///
-/// A Pod that does not run and would look different by now, or that somebody wants restarted, goes first of all, whoever leads:
-/// otherwise an image that does not exist could never be corrected. It serves nobody, and should it begin to run meanwhile its
-/// version is another one.
+/// A Pod that is not running and is outdated or due for a restart is deleted even without a leader; otherwise a wrong
+/// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
 pub(super) fn make_pods(seen: &Observed, roster: Option<&Roster>) -> Option<Plan> {
     let sound = seen.disks.iter().filter(|(_, disk)| disk.state == DiskState::Sound && !disk.kept);
     let mut members = sound.filter(|(serial, _)| roster.is_none_or(|roster| roster.find(**serial).is_some()));
@@ -44,7 +43,7 @@ pub(super) fn await_backoff(seen: &Observed) -> Option<Plan> {
     Some(Plan::wait(format!("the back-off of {serial}, whose Pod keeps terminating")))
 }
 
-/// Before a member votes, its disk says who it is. From then on no Pod on it begins anything anew.
+/// Labels each disk with its member before that member is promoted. Later Pods on the disk only resume.
 pub(super) fn mark_disks(run: &Run<'_>) -> Option<Plan> {
     let running = run.roster.members.iter().filter(|(_, member)| member.started && member.is_heard());
     running
@@ -52,8 +51,7 @@ pub(super) fn mark_disks(run: &Run<'_>) -> Option<Plan> {
         .find_map(|(id, serial)| run.seen.mark_disk(serial, id))
 }
 
-/// What belongs to nobody who is listed: first the Pod, and when that is gone the disk. And learners that nobody is adding, who
-/// come from a call that was late.
+/// Removes the Pod and then the disk of each former member. Also removes stray learners added by delayed calls.
 pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
     let seen = run.seen;
     let leftover = |serial: &Serial| run.roster.find(*serial).is_none();
@@ -75,7 +73,7 @@ pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
     Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
 }
 
-/// Other limits for Pods that run, without a restart. Where Kubernetes cannot, the Pod says so, and is exchanged like any that is outdated.
+/// Resizes running Pods in place. If that is impossible, the Pod is marked and replaced as outdated.
 pub(super) fn give_room(run: &Run<'_>) -> Option<Plan> {
     let wanted = run.seen.wanted.room;
     let is_other = |pod: &Pod| pod.state == PodState::Running && pod.room.is_some_and(|room| room != wanted);
@@ -84,7 +82,7 @@ pub(super) fn give_room(run: &Run<'_>) -> Option<Plan> {
     Some(give.only_if(Guard::Pod(*serial, pod.stamp)))
 }
 
-/// Disks only grow. A storage class that cannot grow them refuses, which holds nothing else up.
+/// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.
 pub(super) fn grow_disks(run: &Run<'_>) -> Option<Plan> {
     let bytes = run.seen.wanted.disk_bytes;
     let mut small = run.seen.disks.iter().filter(|(_, disk)| !disk.kept && disk.bytes < bytes);

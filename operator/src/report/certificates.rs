@@ -1,4 +1,4 @@
-//! How certificates stand.
+//! Builds the `CertificatesReady` condition.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
@@ -8,7 +8,7 @@ use crate::{
     resource::{ConclaveCluster, time},
 };
 
-/// `standing`: or why nothing can be done.
+/// `standing` is the certificate status, or the error that blocks progress.
 #[must_use]
 pub fn certificates(cluster: &ConclaveCluster, standing: &Result<Standing, String>, now: &Time) -> Condition {
     let said = match standing {

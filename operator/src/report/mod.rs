@@ -1,9 +1,10 @@
-//! What people read in the resource's status: how the cluster is, what is being done about it, and what only they can do.
+//! Builds the user-facing status: the cluster's health, the work in progress, and any required manual action.
 //!
 //! # Invariants
-//! - The operator never reads it. What it remembers stands in `progress`, which is not written from here.
-//! - The same state gives the same text, so that nothing is written while nothing changes: no ages, no counts that run.
-//! - Reasons of conditions are API: `docs/operator.md` says what to do about each.
+//!
+//! - The planner never reads this status. Its state is in `progress`, which this module does not write.
+//! - The same state yields the same text, with no ages or running counters, so an unchanged cluster causes no writes.
+//! - Condition reasons are API: `docs/operator.md` gives the remedy for each.
 
 mod certificates;
 mod pods;
@@ -29,7 +30,7 @@ use crate::{
     resource::{ClusterStatus, ConclaveCluster, write_id},
 };
 
-/// A condition, without what the API wants besides.
+/// A condition without its type, generation and timestamp.
 pub(crate) struct Said {
     holds: bool,
     reason: String,
@@ -42,8 +43,8 @@ impl Said {
     }
 }
 
-/// `refused`: what the API server or a member answered to the step of this plan, if it was not taken. `now`: for conditions that
-/// change.
+/// Builds a cluster's status. `refused` is the error of the plan's step, if it failed. `now` is the transition time for
+/// changed conditions.
 #[must_use]
 pub fn report(
     cluster: &ConclaveCluster,
@@ -96,7 +97,7 @@ pub fn report(
     }
 }
 
-/// Keeps the time of the last change where nothing has changed but words.
+/// Builds a condition, keeping the old transition time if its status is unchanged.
 pub(crate) fn condition(kind: &str, said: Said, old: &[Condition], generation: Option<i64>, now: &Time) -> Condition {
     let status = if said.holds { "True" } else { "False" };
     let before = old.iter().find(|old| old.type_ == kind && old.status == status);
@@ -139,7 +140,7 @@ fn available(seen: &Observed) -> Said {
     }
 }
 
-/// The service of clients has somebody behind it.
+/// Returns whether the client Service has a member to route to.
 fn may_be_reached(seen: &Observed, roster: &Roster) -> bool {
     roster.members.values().any(|member| {
         let pod = member.serial.and_then(|serial| seen.pods.get(&serial));

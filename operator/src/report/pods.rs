@@ -1,4 +1,4 @@
-//! Why a Pod does not run, in the words of whoever refuses it.
+//! Extracts from a Pod's status why it is not running.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use kube::ResourceExt;
@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use super::Said;
 use crate::manifest::{is_terminal, last_end};
 
-/// States through which every Pod goes.
+/// Waiting reasons that are part of a normal start.
 const PASSING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 pub(super) fn ready(pods: &[Pod]) -> Said {
@@ -25,7 +25,7 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
     conditions.iter().any(|one| one.type_ == "Ready" && one.status == "True")
 }
 
-/// What keeps a Pod from running, if anything does.
+/// Returns the problem that keeps a Pod from running, if any.
 pub(crate) fn trouble(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     if is_terminal(pod) {
@@ -46,14 +46,14 @@ pub(crate) fn trouble(pod: &Pod) -> Option<String> {
     homeless().or_else(held)
 }
 
-/// What the containers that failed said last.
+/// Returns the termination messages of failed containers.
 pub(crate) fn last_words(pods: &[Pod]) -> Option<String> {
     let ends = pods.iter().flat_map(all).filter_map(last_end).filter(|end| end.exit_code != 0);
     let words: Vec<_> = ends.filter_map(|end| end.message.as_deref()).flat_map(str::split_whitespace).collect();
     (!words.is_empty()).then(|| words.join(" "))
 }
 
-/// In the order in which they start.
+/// Returns all container statuses, in start order.
 fn all(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let status = pod.status.iter();
     status.flat_map(|status| [&status.init_container_statuses, &status.container_statuses]).flatten().flatten()

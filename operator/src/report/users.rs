@@ -1,4 +1,4 @@
-//! What people read of a `ConclaveUser`.
+//! Builds the status of a `ConclaveUser`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -8,7 +8,7 @@ use crate::{
     resource::{ConclaveUser, UserStatus},
 };
 
-/// `secret`: what the operator has made for it.
+/// `secret` names the Secret that the operator created for the user.
 #[must_use]
 pub fn user(user: &ConclaveUser, standing: &Standing, secret: Option<String>, now: &Time) -> UserStatus {
     let cluster = &user.spec.cluster;

@@ -1,4 +1,4 @@
-//! `ConclaveBackup`: the state of a cluster, stored once.
+//! `ConclaveBackup`: a single backup of a cluster.
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 

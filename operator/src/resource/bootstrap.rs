@@ -1,4 +1,4 @@
-//! What a new cluster begins with.
+//! The initial data of a new cluster.
 
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! `ConclaveCluster`: which cluster is asked for.
+//! `ConclaveCluster`: the desired and observed state of a cluster.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,11 @@
-//! What people write to the API server, and what they read there: custom resources of the group `conclave.dev`.
+//! The custom resources of the `conclave.dev` group.
 //!
-//! The API server itself checks them, by schema and by rules (CEL), so nothing has to run for a mistake to be refused, and a
-//! running cluster never hears of it. `tests/resources.rs` has each rule with what it refuses.
+//! The API server validates them by schema and CEL rules, so mistakes are rejected without the operator and never reach
+//! a running cluster. `tests/resources.rs` tests each rule.
 //!
 //! # Invariants
-//! The status is the only memory of the operator ([`Status`](crate::plan::Status)): `progress` holds it in a form that later
-//! versions can read; everything else in there is for people.
+//! The status is the operator's only persistent state ([`Status`](crate::plan::Status)). `progress` stores it in a
+//! format that later versions can read; all other status fields are for users.
 
 #![allow(unreachable_pub, reason = "KubeSchema copies each struct, with its visibility, into a function")]
 
@@ -47,7 +47,7 @@ use serde_json::json;
 /// The `observedGeneration` of a resource that no operator has processed yet.
 pub const UNOBSERVED: i64 = -1;
 
-/// All definitions that a Kubernetes cluster needs before the operator can run.
+/// Returns the CRDs that the operator requires.
 #[must_use]
 pub fn definitions() -> Vec<CustomResourceDefinition> {
     let mut definitions = vec![

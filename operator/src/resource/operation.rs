@@ -1,4 +1,4 @@
-//! `ConclaveOperation`: something that a person wants done once.
+//! `ConclaveOperation`: a one-off task on a cluster.
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 

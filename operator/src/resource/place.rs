@@ -1,4 +1,4 @@
-//! Where backups lie.
+//! Backup locations.
 
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};

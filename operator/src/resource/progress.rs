@@ -1,5 +1,5 @@
-//! The operator's memory as it stands in the resource's status. It outlives operators of many versions, so the form has a
-//! number and a golden file (`tests/golden/progress.jsonl`), and ids are texts, for JSON has no integers of 64 bits.
+//! The operator's persistent state, as stored in the resource's status. It must survive upgrades, so the format has a
+//! version and a golden file (`tests/golden/progress.jsonl`). IDs are strings, because JSON has no 64-bit integers.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;

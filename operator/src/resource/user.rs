@@ -1,4 +1,4 @@
-//! `ConclaveUser`: who may do what with which keys.
+//! `ConclaveUser`: a user and its key permissions.
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 

@@ -1,4 +1,4 @@
-//! Backups: a `ConclaveBackup`, and a new cluster that begins with one.
+//! Creates a `ConclaveBackup`, or a new cluster from a backup.
 
 use clap::Args;
 use conclave_operator::resource::{
@@ -15,7 +15,7 @@ use crate::{
     wish,
 };
 
-// Where backups lie. A doc comment would be shown as what the program is for.
+// The backup location. clap would show a doc comment as the command's description.
 #[derive(Args)]
 pub(crate) struct Where {
     /// Bucket URL: s3://bucket/prefix, gs://bucket/prefix or az://container/prefix. Defaults to the location in the

@@ -1,4 +1,4 @@
-//! A client's way in.
+//! `connect`: gives a local client access to the cluster.
 
 use std::{
     fs,
@@ -14,11 +14,11 @@ use kube::{ResourceExt, api::ListParams};
 
 use crate::{Done, forward::forward, subject::Subject};
 
-/// Runs the command with the address of a member that serves, and ends as it does; without one waits for Ctrl-C. `user`: none for
-/// the certificate of all clients.
+/// Runs `command` against a ready member and returns its exit code, or waits for Ctrl-C if it is empty. Without `user`,
+/// uses the shared client certificate.
 ///
 /// # Errors
-/// If nobody serves, or the command is not there.
+/// Fails if no member is ready or the command cannot start.
 pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, command: Vec<String>) -> Done<ExitCode> {
     let cluster = subject.api::<ConclaveCluster>().get(&subject.name).await?;
     let pods = subject.api::<Pod>();
@@ -29,7 +29,7 @@ pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, co
     let names = Names::of(&cluster);
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
     let mut settings = vec![("ETCDCTL_ENDPOINTS", url)];
-    // Only this user can read it, and it goes with this process.
+    // Private to this user, and deleted on exit.
     let folder = tempfile::tempdir()?;
     if cluster.spec.tls.mode != TlsMode::Disabled {
         let shown = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
@@ -51,7 +51,7 @@ pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, co
     };
     let mut run = Command::new(program);
     run.args(arguments).envs(settings);
-    // Connections are carried meanwhile.
+    // Use a blocking thread, so that port forwarding continues.
     let ended = tokio::task::spawn_blocking(move || run.status()).await?;
     let ended = ended.map_err(|error| format!("cannot run {program}: {error}"))?;
     Ok(ended.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))

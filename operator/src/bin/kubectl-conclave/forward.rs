@@ -1,4 +1,4 @@
-//! The way to a Pod from outside of Kubernetes' network: through the API server, as `kubectl port-forward`.
+//! Forwards a port to a Pod through the API server, like `kubectl port-forward`.
 
 use std::{
     io,
@@ -13,10 +13,10 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Where clients reach this Pod's server from this machine, as long as this process runs. `port`: 0 for any that is free.
+/// Forwards a local port (0 for any) to the Pod until the process exits, and returns its address.
 ///
 /// # Errors
-/// If the port is taken.
+/// Fails if the port is in use.
 pub(crate) async fn forward(pods: Api<Pod>, pod: String, port: u16) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
     let address = listener.local_addr()?;
@@ -37,7 +37,7 @@ pub(crate) async fn forward(pods: Api<Pod>, pod: String, port: u16) -> io::Resul
 async fn carry(pods: &Api<Pod>, pod: &str, mut client: TcpStream) -> Result<(), kube::Error> {
     let mut forwarder = pods.portforward(pod, &[CLIENT_PORT]).await?;
     if let Some(mut server) = forwarder.take_stream(CLIENT_PORT) {
-        // Connections are cut, and whoever uses them is told so.
+        // Ignore errors: both ends see the closed connection.
         _ = copy_bidirectional(&mut client, &mut server).await;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `kubectl conclave`: what a person wants to know of a cluster on Kubernetes, and wants done to it.
+//! `kubectl conclave`: inspects and manages clusters on Kubernetes.
 //!
 //! ```text
 //! subject → the cluster that is meant, seen from outside of Kubernetes' network      forward → the way to its members
@@ -6,7 +6,8 @@
 //! operation → what is done once, by the operator      wish → what is asked for from now on      connect → a client's way in
 //! backup → what is stored, and clusters that begin with it
 //! ```
-//! Nothing is done from here but to write resources: whatever can lose data the operator decides.
+//!
+//! The plugin changes a cluster only by writing resources. The operator makes every decision that could lose data.
 
 #![forbid(unsafe_code)]
 
@@ -201,7 +202,7 @@ async fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             let said = match error.downcast_ref() {
-                // In the API server's own words, which name the object and the right that is missing.
+                // The API server's message names the object and the missing permission.
                 Some(kube::Error::Api(status)) => status.message.clone(),
                 _ => error.to_string(),
             };

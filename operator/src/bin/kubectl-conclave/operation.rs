@@ -1,4 +1,4 @@
-//! What the operator is to do once: a `ConclaveOperation`, and how far it is.
+//! Creates a one-off `ConclaveOperation` and follows its progress.
 
 use std::{
     fmt::Debug,
@@ -14,16 +14,16 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{Done, subject::Subject};
 
 const LOOK: Duration = Duration::from_millis(500);
-/// An operator that runs has looked at it by then.
+/// A running operator would have processed the request by then.
 const UNHEARD: Duration = Duration::from_secs(60);
-/// Long enough to be read by whoever comes to work the next day.
+/// Keep finished operations until the next day.
 const KEPT_S: i32 = 86_400;
 const CONSENT: &str = "data may be lost";
 
-/// Whether the person who sits here says so.
+/// Prompts the user to accept data loss.
 ///
 /// # Errors
-/// If nobody does.
+/// Fails if there is no terminal or the user declines.
 pub(crate) fn accepts_data_loss() -> Done<bool> {
     if !stdin().is_terminal() {
         return Err("writes that reached only the lost members will be lost; confirm with `--accept-data-loss`".into());
@@ -34,18 +34,18 @@ pub(crate) fn accepts_data_loss() -> Done<bool> {
     if said.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
 }
 
-/// What the operator says of something that it was asked for.
+/// The status of a request, as reported by the operator.
 pub(crate) enum Word {
     UnderWay(String),
     Done(String),
-    /// Nothing more comes of it.
+    /// The request failed permanently.
     Never(String),
 }
 
-/// Asks for it, and waits until it is done if that is wanted.
+/// Requests an operation, and waits for it if `waits` is set.
 ///
 /// # Errors
-/// Why it will never be done.
+/// Fails if the operation is rejected or cannot complete.
 pub(crate) async fn carry_out(subject: &Subject, task: Task, waits: bool) -> Done {
     let spec = OperationSpec { cluster: subject.name.clone(), task, ttl_seconds_after_finished: Some(KEPT_S) };
     let word = |operation: &ConclaveOperation| {
@@ -60,10 +60,10 @@ pub(crate) async fn carry_out(subject: &Subject, task: Task, waits: bool) -> Don
     ask(subject, ConclaveOperation::new("", spec), waits, word).await
 }
 
-/// Writes what asks for something, under a new name, and follows what the operator says of it.
+/// Creates a request resource with a generated name, and follows its status.
 ///
 /// # Errors
-/// Why nothing comes of it.
+/// Fails if the request fails, is deleted or is never processed.
 pub(crate) async fn ask<K>(subject: &Subject, mut asked: K, waits: bool, word: impl Fn(&K) -> Option<Word>) -> Done
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,

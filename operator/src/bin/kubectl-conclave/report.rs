@@ -1,7 +1,7 @@
-//! All that helps somebody else to understand a problem, in one file.
+//! Collects diagnostic information about a cluster in one file of bounded size.
 //!
-//! Secrets are never read. What a Pod has in its environment is left out, and so are copies of what somebody once applied: both may
-//! hold what is none of anybody's business. Everything is bounded.
+//! Secrets are never included. Pod environment values and last-applied configurations are omitted because they may be
+//! sensitive.
 
 use std::{fs::File, io, io::Write, path::PathBuf};
 
@@ -25,11 +25,11 @@ const LOG_BYTES: i64 = 4 << 20;
 const EVENTS: u32 = 1_000;
 const COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Name and text.
+/// A file's name and contents.
 pub(crate) type Part = (String, String);
 
 /// # Errors
-/// If the cluster may not be seen, or the file is there already.
+/// Fails if the cluster cannot be read or the file already exists.
 pub(crate) async fn write(subject: &Subject, output: Option<PathBuf>) -> Done {
     let look = subject.look().await?;
     let mut parts = known(&look);
@@ -42,7 +42,7 @@ pub(crate) async fn write(subject: &Subject, output: Option<PathBuf>) -> Done {
     Ok(())
 }
 
-/// What a look has brought.
+/// Returns the report files that need no further requests.
 pub(crate) fn known(look: &Look) -> Vec<Part> {
     let objects = &look.objects;
     vec![
@@ -55,7 +55,7 @@ pub(crate) fn known(look: &Look) -> Vec<Part> {
     ]
 }
 
-/// What has to be asked for besides. That something may not be seen is told in its place.
+/// Fetches the remaining report files. If a request fails, its file contains the error.
 async fn asked(subject: &Subject, look: &Look) -> Vec<Part> {
     let names = Names::of(&look.objects.cluster);
     let ours = ListParams::default().labels(&names.query());
@@ -92,7 +92,7 @@ fn listed<T: Serialize>(name: &str, list: Result<Vec<T>, kube::Error>) -> Part {
 }
 
 fn text<T: Serialize>(name: &str, objects: &T) -> Part {
-    // Objects of Kubernetes are made of nothing that JSON cannot say.
+    // Kubernetes objects always serialize to JSON.
     let mut value = serde_json::to_value(objects).unwrap_or_default();
     redact(&mut value);
     let text = serde_saphyr::to_string(&value).unwrap_or_else(|error| format!("# not written: {error}\n"));
@@ -114,7 +114,7 @@ fn redact(value: &mut Value) {
 }
 
 /// # Errors
-/// None: it is packed in memory.
+/// No I/O error is expected, because the tarball is built in memory.
 pub(crate) fn pack(folder: &str, parts: &[Part]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in parts {

@@ -1,4 +1,4 @@
-//! All that is known of a cluster on one screen. Pure: a look comes in.
+//! Formats a cluster's status for the terminal, without I/O.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ fn under_way(operation: &ConclaveOperation) -> Option<String> {
     (!status.phase.is_over()).then(|| format!("  {}: {message}\n", operation.name_any()))
 }
 
-/// Whoever is listed, has a Pod or has a disk, one a line.
+/// Formats one row for each member that is in the membership, or has a Pod or a disk.
 pub(crate) fn members(look: &Look) -> String {
     let seen = &look.seen;
     let listed = seen.roster().into_iter().flat_map(|roster| roster.members.values());
@@ -100,7 +100,7 @@ pub(crate) fn size(bytes: u64) -> String {
     fitting.map_or_else(|| format!("{bytes} B"), |(name, unit)| format!("{} {name}", bytes / unit))
 }
 
-/// Each as wide as its widest cell.
+/// Formats a table, making each column as wide as its widest cell.
 fn columns(rows: &[Vec<String>]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let line = |row: &Vec<String>| {

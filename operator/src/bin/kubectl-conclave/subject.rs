@@ -1,4 +1,4 @@
-//! The cluster that is meant.
+//! The cluster that a command targets.
 
 use clap::Args;
 use conclave_operator::{
@@ -13,7 +13,7 @@ use kube::{Api, Client, Config, Resource, ResourceExt, config::KubeConfigOptions
 
 use crate::{Done, forward::forward};
 
-// Which Kubernetes, and where in it. A doc comment would be shown as what the program is for.
+// Selects the Kubernetes context and namespace. clap would show a doc comment as the program's description.
 #[derive(Args)]
 pub(crate) struct Place {
     /// Namespace of the cluster [default: the context's namespace]
@@ -69,9 +69,9 @@ impl Subject {
     pub(crate) async fn look(&self) -> Done<Look> {
         let objects = control::read_namespaced(&self.client, &self.namespace, &self.name).await?;
         let objects = objects.ok_or_else(|| self.missing())?;
-        // They belong to no namespace, and who may not see them is still told the rest.
+        // Nodes are cluster-scoped. A user who cannot read them still gets the rest.
         let nodes = control::nodes(&self.client, &objects.pods).await.unwrap_or_default();
-        // Members with TLS are asked as a client, by whoever may be one.
+        // With TLS, use the client certificate if the user can read it.
         let names = Names::of(&objects.cluster);
         let secrets = self.api().get(&names.client_secret()).await.into_iter().collect();
         let mut urls = Vec::new();

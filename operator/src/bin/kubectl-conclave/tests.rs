@@ -1,4 +1,4 @@
-//! What is shown, and what is handed to others, of a cluster whose objects are fixed.
+//! Tests the status and report output against fixed objects.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -50,7 +50,7 @@ fn uid(serial: u32) -> String {
     format!("00000000-0000-0000-0000-{serial:012}")
 }
 
-/// As the API server completes it, with something changed.
+/// Adds the metadata that the API server would, then applies `change`.
 fn stored<T: Serialize + DeserializeOwned>(object: &T, serial: u32, change: impl FnOnce(&mut Value)) -> T {
     let mut stored = serde_json::to_value(object).unwrap();
     stored["metadata"]["uid"] = uid(serial).into();
@@ -59,7 +59,7 @@ fn stored<T: Serialize + DeserializeOwned>(object: &T, serial: u32, change: impl
     serde_json::from_value(stored).unwrap()
 }
 
-/// Three members, of which the third is silent; a restart is under way.
+/// Three members, the third unreachable, with a restart in progress.
 fn objects() -> Objects {
     let cluster = cluster();
     let pod = |serial| {
@@ -133,7 +133,7 @@ fn one_screen() {
     assert_eq!(screen, fs::read_to_string(path).unwrap());
 }
 
-/// Whoever looks from outside may reach nobody.
+/// From outside Kubernetes, all members may be unreachable.
 #[test]
 fn nobody_answers() {
     let objects = objects();

@@ -1,4 +1,4 @@
-//! What a cluster is to be like from now on: a field of its resource.
+//! Commands that change a field of the cluster's spec.
 
 use std::time::{Duration, Instant};
 
@@ -9,13 +9,13 @@ use serde_json::json;
 use crate::{Done, subject::Subject};
 
 const LOOK: Duration = Duration::from_millis(500);
-/// Whoever has just been started may be missed for a moment.
+/// How long the cluster may be blocked before the wait fails. A member that just started may be briefly unreachable.
 const BLOCKED: Duration = Duration::from_secs(60);
 
-/// Sets a field of the specification, and waits until the cluster is like that if that is wanted.
+/// Sets a spec field and, if `waits` is set, waits for the cluster to converge.
 ///
 /// # Errors
-/// What keeps it from being so.
+/// Fails if a request fails or the cluster stays blocked.
 pub(crate) async fn change(subject: &Subject, field: &str, value: bool, waits: bool) -> Done {
     let clusters = subject.api::<ConclaveCluster>();
     let patch = Patch::Merge(json!({ "spec": { field: value } }));
@@ -23,10 +23,10 @@ pub(crate) async fn change(subject: &Subject, field: &str, value: bool, waits: b
     if waits { settled(subject, wanted).await } else { Ok(()) }
 }
 
-/// Waits until the cluster is as this generation of its resource asks for.
+/// Waits until the cluster matches generation `wanted` of its resource.
 ///
 /// # Errors
-/// What keeps it from being so.
+/// Fails if a request fails or the cluster stays blocked.
 pub(crate) async fn settled(subject: &Subject, wanted: Option<i64>) -> Done {
     let clusters = subject.api::<ConclaveCluster>();
     let (mut told, mut since) = (String::new(), Instant::now());
