@@ -1,4 +1,4 @@
-//! Plain gRPC stubs to one server; nothing here knows which kind it is, and nothing retries.
+//! Plain gRPC stubs for Conclave or etcd, without retries.
 
 use std::{fmt, future::Future, pin::Pin, time::Duration};
 
@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap, transport::Channel};
 
-/// Longer than any answer takes, shorter than a person's patience: no answer is a failure, not a hang.
+/// A generous timeout that turns a hang into a failure.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Answers may be larger than tonic's default of 4 MiB; etcd's own bound is the size of an int.
+/// Responses may exceed tonic's default of 4 MiB; etcd's limit is the maximum int.
 const MAX_MESSAGE: usize = 256 << 20;
 
 /// One connection, all services.
@@ -32,15 +32,15 @@ pub struct Client {
     pub lock: LockClient<Channel>,
     pub election: ElectionClient<Channel>,
     pub auth: AuthClient<Channel>,
-    /// Conclave's own; an etcd has none.
+    /// Conclave only.
     pub admin: AdminClient<Channel>,
 }
 
 impl Client {
-    /// Connects to `http://host:port`, or to `https://address:port` without asking who is there.
+    /// Connects to `http://host:port`, or to `https://address:port` without verifying the certificate.
     ///
     /// # Errors
-    /// If nobody answers there.
+    /// Fails if the server is unreachable.
     pub async fn connect(url: &str) -> Result<Self> {
         if let Some(address) = url.strip_prefix("https://") {
             return Ok(Self::over(crate::pki::connect(address.parse()?, None).await?));
@@ -50,7 +50,7 @@ impl Client {
         Ok(Self::over(endpoint.connect().await.with_context(|| format!("connecting to {url}"))?))
     }
 
-    /// All services by this connection.
+    /// Creates all stubs on `channel`.
     #[must_use]
     pub fn over(channel: Channel) -> Self {
         Self {
@@ -72,10 +72,10 @@ impl Client {
         self.watch_stream_with(MetadataMap::new())
     }
 
-    /// Opens a watch stream that says this of its caller.
+    /// Opens a watch stream with request metadata.
     #[must_use]
     pub fn watch_stream_with(&self, metadata: MetadataMap) -> (mpsc::Sender<pb::WatchRequest>, WatchResponses) {
-        // A script has few requests under way; a full queue would only make the sender wait.
+        // Scripts have few requests in flight, and a full queue only blocks the sender.
         let (requests, queue) = mpsc::channel(64);
         let mut watch = self.watch.clone();
         let request = Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(queue));
@@ -83,10 +83,10 @@ impl Client {
         (requests, WatchResponses::Opening(Box::pin(opening)))
     }
 
-    /// Renews a lease once, on a stream of its own.
+    /// Renews a lease once, on a new stream.
     ///
     /// # Errors
-    /// What the server answers.
+    /// Returns the server's error.
     pub async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let (requests, queue) = mpsc::channel(1);
         requests.send(pb::LeaseKeepAliveRequest { id }).await.expect("the queue has room for one");
@@ -95,19 +95,19 @@ impl Client {
     }
 }
 
-/// The answering half of a watch stream.
+/// The response half of a watch stream.
 ///
-/// A server may send its response headers only with the first response, so opening the stream is awaited with that.
+/// A server may delay its headers until the first response, so the stream opens lazily.
 pub enum WatchResponses {
     Opening(Pin<Box<dyn Future<Output = Result<Streaming<pb::WatchResponse>, Status>> + Send>>),
     Open(Box<Streaming<pb::WatchResponse>>),
 }
 
 impl WatchResponses {
-    /// The next response; `None` at the end of the stream.
+    /// Returns the next response, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// How the stream ended, if not well.
+    /// Returns the stream's error status.
     pub async fn message(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         if let Self::Opening(opening) = self {
             *self = Self::Open(Box::new(opening.await?));
@@ -128,10 +128,10 @@ impl fmt::Debug for WatchResponses {
     }
 }
 
-/// Awaits with a bound.
+/// Awaits `future` with a timeout.
 ///
 /// # Errors
-/// If the bound passes.
+/// Fails on timeout.
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
     tokio::time::timeout(PATIENCE, future).await.with_context(|| format!("no {what} after {PATIENCE:?}"))
 }

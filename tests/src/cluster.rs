@@ -1,4 +1,4 @@
-//! Several real members on loopback, each behind a network that may be bad.
+//! A cluster of real processes on loopback, with a fault-injecting proxy for each member.
 
 use std::{net::SocketAddr, path::PathBuf, process::Command, thread, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     proxy::Proxy,
 };
 
-/// How often a condition that only time brings about is looked at.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// How a cluster is laid out.
@@ -20,17 +20,17 @@ const LOOK: Duration = Duration::from_millis(20);
 pub struct Layout {
     pub kind: Kind,
     pub size: usize,
-    /// Of the proxies.
+    /// Seed for the proxies.
     pub seed: u64,
-    /// For every member.
+    /// Flags for every member.
     pub flags: Vec<String>,
-    /// Holds data folders and logs, and stays; without it they are temporary.
+    /// Persistent directory for data and logs. If `None`, they are temporary.
     pub folder: Option<PathBuf>,
-    /// Where each member lives; if empty, on loopback behind a proxy each.
+    /// Member addresses. If empty, members use loopback and proxies.
     pub places: Vec<Place>,
 }
 
-/// Where a member lives, and the program that brings it there.
+/// A member's addresses and command prefix.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub client: SocketAddr,
@@ -54,20 +54,20 @@ pub struct Member {
     pub client: SocketAddr,
     pub peer: SocketAddr,
     pub data_dir: PathBuf,
-    /// Where others reach it: its proxy, or itself.
+    /// Advertised peer address: the proxy's or the member's own.
     pub advertise: SocketAddr,
     pub proxy: Proxy,
-    /// Of both its URLs.
+    /// Scheme of the client and peer URLs.
     pub scheme: &'static str,
-    /// Its own, which count before the cluster's.
+    /// Flags that override the cluster's.
     pub flags: Vec<String>,
-    /// Another executable than that of its kind.
+    /// Overrides the default executable.
     pub program: Option<PathBuf>,
-    /// A program that runs it, if any.
+    /// Optional command prefix.
     pub under: Vec<String>,
-    /// Where its log is kept, if it is.
+    /// Optional log file.
     pub log: Option<PathBuf>,
-    /// None: it does not run.
+    /// `None` if not running.
     pub server: Option<Server>,
 }
 
@@ -79,19 +79,19 @@ impl Member {
 }
 
 impl Cluster {
-    /// Chooses ports and folders; starts nothing.
+    /// Chooses ports and directories without starting members.
     ///
     /// # Errors
-    /// If there are no ports left.
+    /// Fails if no ports are free.
     pub fn plan(kind: Kind, size: usize, seed: u64) -> Result<Self> {
         let (flags, folder, places) = Default::default();
         Self::lay_out(&Layout { kind, size, seed, flags, folder, places })
     }
 
-    /// As it is wanted; starts nothing.
+    /// Creates a cluster from `layout` without starting members.
     ///
     /// # Errors
-    /// If there are no ports left.
+    /// Fails if no ports are free.
     pub fn lay_out(layout: &Layout) -> Result<Self> {
         let (folder, temporary) = match &layout.folder {
             Some(folder) => (folder.clone(), None),
@@ -135,13 +135,13 @@ impl Cluster {
         Ok(Self { members, kind: layout.kind, flags: layout.flags.clone(), initial, _folder: temporary })
     }
 
-    /// All of them, each as soon as the others let it.
+    /// Starts a cluster and waits until it is ready.
     ///
     /// # Errors
-    /// If one does not start; its log is in the error.
+    /// Fails with the log of a member that does not start.
     pub fn start(kind: Kind, size: usize, seed: u64) -> Result<Self> {
         let all: Vec<_> = (0..size).collect();
-        // As for a single server: a port may be taken between our look and the bind, and then all are chosen anew.
+        // Another process may take a port before it is bound; retry with new ports.
         let mut last = None;
         for _ in 0..3 {
             let mut cluster = Self::plan(kind, size, seed)?;
@@ -154,10 +154,10 @@ impl Cluster {
         Err(last.expect("three rounds, each returned or left its error"))
     }
 
-    /// All of them with nothing between them, for whoever measures.
+    /// Starts a cluster without proxies, for benchmarks.
     ///
     /// # Errors
-    /// If one does not start.
+    /// Fails if a member does not start.
     pub fn unproxied(kind: Kind, size: usize, flags: Vec<String>) -> Result<Self> {
         let place = |_| {
             let (client, peer) = free_ports()?;
@@ -169,7 +169,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// All ports have TLS, and members want to see each other's certificates. To be called before the first start.
+    /// Enables TLS on all ports, and mutual TLS between peers. Call before the first start.
     pub fn secure(&mut self, authority: &Authority, shown: &Issued) {
         for side in ["", "peer-"] {
             self.flags.push(format!("--{side}cert-file={}", shown.certificate.display()));
@@ -204,10 +204,10 @@ impl Cluster {
         }
     }
 
-    /// Starts one and waits for nothing: it may need others before it is ready.
+    /// Starts a member without waiting, as it may need others to become ready.
     ///
     /// # Errors
-    /// If it cannot be started at all.
+    /// Fails if the process cannot be spawned.
     pub fn spawn(&mut self, n: usize) -> Result<()> {
         self.members[n].server = Some(Server::spawn(self.kind, &self.options(n))?);
         Ok(())
@@ -226,7 +226,7 @@ impl Cluster {
                 (n, thread::spawn(move || Server::start(kind, &options)))
             })
             .collect();
-        // All of them, whatever became of one: a server that nobody takes over would run on.
+        // Join all threads even after a failure, or a server would leak.
         let mut failed = Ok(());
         for (n, starting) in starting {
             match starting.join().expect("starting does not panic") {
@@ -249,10 +249,10 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Ends one without warning.
+    /// Kills a member.
     ///
     /// # Errors
-    /// If it cannot be waited for.
+    /// Fails if it is not running or cannot be reaped.
     pub fn kill(&mut self, n: usize) -> Result<()> {
         self.members[n].server.take().context("it runs")?.kill()
     }
@@ -264,16 +264,16 @@ impl Cluster {
         running.map(|(name, server)| format!("{name}:\n{}\n", server.log())).collect()
     }
 
-    /// Client endpoints of those that run.
+    /// Returns the running members' client URLs.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.members.iter().filter(|member| member.server.is_some()).map(Member::url).collect()
     }
 
-    /// The member that all running ones take for the leader.
+    /// Returns the leader's index once all running members agree.
     ///
     /// # Errors
-    /// If they do not agree in time.
+    /// Fails on timeout.
     pub async fn leader(&self) -> Result<usize> {
         eventually("agreement on a leader", async || {
             let mut found = Vec::new();
@@ -337,10 +337,10 @@ pub async fn agree(urls: &[String]) -> Result<i64> {
     .await
 }
 
-/// Looks again until it succeeds.
+/// Retries `look` until it succeeds.
 ///
 /// # Errors
-/// The last failure, if none of them succeeds in time.
+/// Returns the last error on timeout.
 pub async fn eventually<T>(what: &str, look: impl AsyncFn() -> Result<T>) -> Result<T> {
     let until = tokio::time::Instant::now() + PATIENCE;
     let (mut looks, mut last) = (tokio::time::interval(LOOK), anyhow::anyhow!("no answer"));
@@ -350,7 +350,7 @@ pub async fn eventually<T>(what: &str, look: impl AsyncFn() -> Result<T>) -> Res
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) if tokio::time::Instant::now() < until => last = error,
             Ok(Err(error)) => return Err(error.context(format!("no {what}"))),
-            // The one before says more than that there was no time for this one.
+            // The previous error is more useful than the timeout.
             Err(_) => return Err(last.context(format!("no {what}"))),
         }
     }

@@ -1,7 +1,6 @@
-//! Contenders for one lock or one office (`tests/peers/contend`), and the judge of what they say.
+//! Runs contenders for a lock or election (`tests/peers/contend`) and checks their reports.
 //!
-//! Time does not tell who held when: two clocks, or one and a paused process, cannot. So each hold is told in revisions,
-//! which the store gives out one by one, and the judge knows nothing else.
+//! Clocks cannot order holds, because of skew and paused processes. The checker therefore uses only revisions.
 
 use std::{
     io::{BufRead, BufReader},
@@ -22,14 +21,14 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     pub way: String,
-    /// When its key was made: its place in the line.
+    /// The key's create revision, which is its queue position.
     pub created: i64,
-    /// Of its first and its last write while it held.
+    /// Revisions of the first and last write under the lock.
     pub first: i64,
     pub last: i64,
 }
 
-/// A running crowd of them.
+/// Running contenders.
 #[derive(Debug)]
 pub struct Contenders {
     child: Child,
@@ -61,7 +60,7 @@ impl Contenders {
         Ok(contenders)
     }
 
-    /// Reads a line; true if it was the one that says that all are there.
+    /// Reads a line and returns whether it is "ready".
     fn next(&mut self) -> Result<bool> {
         let line = self.lines.recv_timeout(PATIENCE).context("no word from the contenders")?;
         if line == "ready" {
@@ -83,10 +82,10 @@ impl Contenders {
         Ok(())
     }
 
-    /// Waits until there were so many holds.
+    /// Waits until `holds` holds are reported.
     ///
     /// # Errors
-    /// If there is none for long.
+    /// Fails if progress stalls.
     pub fn until(&mut self, holds: usize) -> Result<()> {
         while self.holds.len() < holds {
             self.next()?;
@@ -94,15 +93,15 @@ impl Contenders {
         Ok(())
     }
 
-    /// Waits until all have held as often as they wanted.
+    /// Waits for the contenders to finish.
     ///
     /// # Errors
-    /// If they do not come to an end, or end badly.
+    /// Fails if they time out or exit with an error.
     pub fn finish(mut self, holds: usize) -> Result<Vec<Hold>> {
         self.until(holds)?;
         let status = wait_for_end(&mut self.child, PATIENCE)?;
         ensure!(status.success(), "the contenders ended with {status}");
-        // Who lost its member while it gave the lock back holds once more.
+        // A contender that loses its member during release acquires the lock once more.
         while let Ok(line) = self.lines.recv() {
             self.note(&line)?;
         }
@@ -117,10 +116,10 @@ impl Drop for Contenders {
     }
 }
 
-/// Holds exclude each other, and go by who came first.
+/// Checks mutual exclusion and FIFO order.
 ///
 /// # Errors
-/// The two holds that contradict each other.
+/// Reports the two conflicting holds.
 pub fn judge(holds: &[Hold]) -> Result<()> {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.first);

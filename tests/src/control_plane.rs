@@ -18,7 +18,7 @@ use crate::{
 
 const TOKEN: &str = "of-a-test";
 
-/// Ends with this.
+/// Control plane processes, killed on drop.
 #[derive(Debug)]
 pub struct ControlPlane {
     pub address: SocketAddr,
@@ -28,10 +28,10 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Over the store behind these URLs.
+    /// Starts a control plane that uses the store at these URLs.
     ///
     /// # Errors
-    /// If it does not begin to answer.
+    /// Fails if the API server does not become ready.
     pub async fn start(version: Kubernetes, store: &[String]) -> Result<(Self, Client)> {
         let folder = tempfile::tempdir()?;
         let at = |name: &str| folder.path().join(name);
@@ -56,7 +56,7 @@ impl ControlPlane {
             "kube-apiserver",
             &[
                 format!("--etcd-servers={}", store.join(",")),
-                // So that it compacts while it is looked at.
+                // Short enough to compact during the test.
                 "--etcd-compaction-interval=10s".to_owned(),
                 format!("--secure-port={}", address.port()),
                 "--bind-address=127.0.0.1".to_owned(),
@@ -91,14 +91,14 @@ impl ControlPlane {
     fn begin(&mut self, folder: &Path, program: &'static str, arguments: &[String]) -> Result<()> {
         let log = File::create(folder.join(program).with_extension("log"))?;
         let mut command = Command::new(kubernetes(self.version)?.join(program));
-        // A cache that is not what the store has ends the API server.
+        // Make the API server exit if its cache differs from the store.
         command.args(arguments).env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true").env("LAB_CONSISTENCY_PERIOD", "5s");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.programs.push((program, command.spawn()?));
         Ok(())
     }
 
-    /// The end of what a program logged.
+    /// Returns the tail of a program's log.
     #[must_use]
     pub fn log(&self, program: &str) -> String {
         let log = fs::read_to_string(self.folder.path().join(program).with_extension("log")).unwrap_or_default();
@@ -107,7 +107,7 @@ impl ControlPlane {
     }
 
     /// # Errors
-    /// If a program has ended by itself, with what it said last.
+    /// Fails with the log tail if a program has exited.
     pub fn still_runs(&mut self) -> Result<()> {
         for place in 0..self.programs.len() {
             let (program, child) = &mut self.programs[place];

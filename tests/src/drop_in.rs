@@ -1,4 +1,4 @@
-//! Servers started as other people start them: by a whole start line of theirs, under the name `etcd`, with nothing added.
+//! Starts servers under the name `etcd` with unmodified third-party command lines.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -16,10 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process::{Kind, wait_for_end};
 
-/// What a loaded machine may take for a start.
+/// Start-up timeout, allowing for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The program under the name that its callers know, in a folder of its own.
+/// A server binary linked as `etcd` in a temporary directory.
 #[derive(Debug)]
 pub struct Program {
     pub kind: Kind,
@@ -39,13 +39,13 @@ impl Program {
         Ok(Self { kind, path, folder })
     }
 
-    /// A file or folder for it.
+    /// Returns a path in the temporary directory.
     #[must_use]
     pub fn at(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    /// With nothing in its environment that is its own.
+    /// Returns a command without inherited `ETCD_*` and `CONCLAVE_*` variables.
     #[must_use]
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.path);
@@ -68,12 +68,12 @@ impl Program {
     }
 }
 
-/// One that runs. It is killed when this is dropped.
+/// A running server, killed on drop.
 #[derive(Debug)]
 pub struct Started {
     child: Child,
     lines: mpsc::Receiver<(Stream, String)>,
-    /// What it wrote so far, as far as it was waited for.
+    /// Output lines read so far.
     pub seen: Vec<(Stream, String)>,
 }
 
@@ -97,10 +97,10 @@ impl Started {
         Ok(Self { child, lines, seen: Vec::new() })
     }
 
-    /// Waits for a line that holds `text`, and gives it.
+    /// Waits for a line that contains `text`, and returns it.
     ///
     /// # Errors
-    /// If it does not come, with everything that did.
+    /// Fails with the output so far if none arrives.
     pub fn until(&mut self, text: &str) -> Result<String> {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -122,16 +122,16 @@ impl Started {
         self.child.id()
     }
 
-    /// What was seen so far.
+    /// Returns the output read so far.
     #[must_use]
     pub fn log(&self) -> String {
         self.seen.iter().map(|(_, line)| line.as_str()).collect::<Vec<_>>().join("\n")
     }
 
-    /// Asks it to end, waits, and reads the rest of what it wrote.
+    /// Sends SIGTERM, waits for exit and reads the remaining output.
     ///
     /// # Errors
-    /// If it does not end.
+    /// Fails if the process does not exit.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         let status = wait_for_end(&mut self.child, Duration::from_secs(30))?;
@@ -142,7 +142,7 @@ impl Started {
 
 impl Drop for Started {
     fn drop(&mut self) {
-        // What fails here fails because it is gone already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -158,18 +158,18 @@ fn read_lines(stream: Stream, from: impl Read + Send + 'static, to: mpsc::Sender
     });
 }
 
-/// An answer over HTTP/1.1: head and body.
+/// Sends an HTTP/1.1 GET and returns the response head and body.
 ///
 /// # Errors
-/// If nobody answers.
+/// Fails if there is no response.
 pub fn get(address: SocketAddr, path: &str) -> Result<(String, String)> {
     ask(TcpStream::connect(address)?, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"))
 }
 
-/// The answer to a request that is written as it is.
+/// Sends a raw request and returns the response head and body.
 ///
 /// # Errors
-/// If nobody answers.
+/// Fails if there is no response.
 pub fn ask(mut stream: impl Read + Write, request: &str) -> Result<(String, String)> {
     stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
@@ -178,10 +178,10 @@ pub fn ask(mut stream: impl Read + Write, request: &str) -> Result<(String, Stri
     Ok((head.to_owned(), body.to_owned()))
 }
 
-/// Looks again until it succeeds.
+/// Retries `look` until it succeeds.
 ///
 /// # Errors
-/// The last failure, if none of them succeeds in time.
+/// Returns the last error on timeout.
 pub fn soon<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + PATIENCE;
     loop {

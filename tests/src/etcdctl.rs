@@ -1,4 +1,4 @@
-//! Runs the real `etcdctl` against a server and brings what it prints into the form that is compared.
+//! Runs the real `etcdctl` and normalizes its output for comparison.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -33,11 +33,11 @@ pub struct Bare {
 pub struct Ctl {
     bare: Bare,
     pub client: Client,
-    /// What is this server's own, and what to call it instead.
+    /// Server-specific strings and their placeholders.
     names: Vec<(String, &'static str)>,
 }
 
-/// What a run printed, made comparable.
+/// The normalized output of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Printed {
     pub success: bool,
@@ -53,7 +53,7 @@ impl Bare {
         Self { endpoint: client.to_string(), program: None }
     }
 
-    /// Another program with etcdctl's command line.
+    /// Uses another etcdctl-compatible program.
     #[must_use]
     pub fn by(self, program: PathBuf) -> Self {
         Self { program: Some(program), ..self }
@@ -65,7 +65,7 @@ impl Bare {
             None => peers()?.join("etcdctl"),
         };
         let mut command = Command::new(program);
-        // Before the arguments, so that they may name other endpoints. Given twice, a list of endpoints grows.
+        // Let `args` override the endpoints. A repeated flag would append to the list.
         if !args.iter().any(|arg| arg.starts_with("--endpoints")) {
             command.args(["--endpoints", &self.endpoint]);
         }
@@ -80,25 +80,25 @@ impl Bare {
 
     fn output(&self, args: &[&str], stdin: &str) -> Result<Output> {
         let mut child = self.command(args)?.spawn()?;
-        // Who refuses its arguments reads nothing, and may be gone already.
+        // A process that rejects its arguments may have exited already.
         let _ = child.stdin.take().expect("piped").write_all(stdin.as_bytes());
         Ok(child.wait_with_output()?)
     }
 
-    /// Runs it to its end; what it prints is left as it is.
+    /// Runs the command and returns its raw output.
     ///
     /// # Errors
-    /// If it cannot be run.
+    /// Fails if it cannot be run.
     pub fn run(&self, args: &[&str], stdin: &str) -> Result<Printed> {
         let output = self.output(args, stdin)?;
         let out = String::from_utf8_lossy(&output.stdout).into_owned();
         Ok(Printed { success: output.status.success(), code: output.status.code(), out, errors: errors(&output) })
     }
 
-    /// Starts it; its lines come as it prints them.
+    /// Starts the command and streams its output lines.
     ///
     /// # Errors
-    /// If it cannot be run.
+    /// Fails if it cannot be run.
     pub fn follow(&self, args: &[&str]) -> Result<Followed> {
         let mut child = self.command(args)?.stderr(Stdio::null()).spawn()?;
         let (lines, read) = mpsc::channel();
@@ -120,18 +120,18 @@ fn errors(output: &Output) -> Vec<String> {
 }
 
 impl Ctl {
-    /// Learns the server's own names: ids and addresses.
+    /// Connects and records the server's IDs and addresses.
     ///
     /// # Errors
-    /// If the server does not answer.
+    /// Fails if the server does not respond.
     pub async fn new(server: &Server) -> Result<Self> {
         Self::with(server, Bare::new(server.client)).await
     }
 
-    /// The same for another program.
+    /// Like `new`, for another program.
     ///
     /// # Errors
-    /// If the server does not answer.
+    /// Fails if the server does not respond.
     pub async fn with(server: &Server, bare: Bare) -> Result<Self> {
         let mut client = Client::connect(&server.url()).await?;
         let members = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
@@ -144,17 +144,17 @@ impl Ctl {
         Ok(Self { bare, client, names })
     }
 
-    /// From now on this lease goes by a name.
+    /// Replaces this lease ID with a placeholder in later output.
     pub fn name_lease(&mut self, id: i64) {
         self.names.push((id.to_string(), "LEASE"));
         self.names.push((format!("{id:016x}"), "LEASE"));
         self.names.push((format!("{id:x}"), "LEASE"));
     }
 
-    /// Runs it to its end.
+    /// Runs the command and returns its normalized output.
     ///
     /// # Errors
-    /// If it cannot be run.
+    /// Fails if it cannot be run.
     pub fn run(&self, args: &[&str], stdin: &str) -> Result<Printed> {
         let output = self.bare.output(args, stdin)?;
         let format = args.iter().find_map(|arg| arg.strip_prefix("--write-out=")).unwrap_or("simple");
@@ -167,21 +167,21 @@ impl Ctl {
         Ok(Printed { success: output.status.success(), code, out: self.comparable(&out, format), errors })
     }
 
-    /// Starts it; its lines come as it prints them.
+    /// Starts the command and streams its output lines.
     ///
     /// # Errors
-    /// If it cannot be run.
+    /// Fails if it cannot be run.
     pub fn follow(&self, args: &[&str]) -> Result<Followed> {
         self.bare.follow(args)
     }
 
-    /// The text without this server's own names.
+    /// Replaces server-specific strings with placeholders.
     #[must_use]
     pub fn renamed(&self, text: &str) -> String {
         self.names.iter().fold(text.to_owned(), |text, (own, name)| text.replace(own.as_str(), name))
     }
 
-    /// The text without what may differ.
+    /// Normalizes output of the given format.
     fn comparable(&self, text: &str, format: &str) -> String {
         let text = self.renamed(text);
         match format {
@@ -190,14 +190,14 @@ impl Ctl {
                 let lines = text.lines().filter(|line| !line.starts_with("\"RaftTerm\""));
                 lines.collect::<Vec<_>>().join("\n")
             }
-            // Columns are as wide as ids and addresses were.
+            // Column widths depend on the IDs and addresses.
             "table" => text.split(' ').filter(|w| !w.is_empty()).map(without_runs).collect::<Vec<_>>().join(" "),
             _ => text,
         }
     }
 }
 
-/// Text without repetitions of a table's lines.
+/// Collapses runs of table border characters.
 fn without_runs(text: &str) -> String {
     let mut out = String::new();
     out.extend(text.chars().scan(' ', |last, c| Some((std::mem::replace(last, c), c))).filter_map(|(last, c)| {
@@ -215,19 +215,19 @@ pub struct Followed {
 }
 
 impl Followed {
-    /// Asks it to end, and waits for that; its exit code.
+    /// Sends SIGTERM and returns the exit code.
     ///
     /// # Errors
-    /// If it does not end in time.
+    /// Fails if the process does not exit in time.
     pub fn stop(mut self) -> Result<Option<i32>> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         Ok(wait_for_end(&mut self.child, PATIENCE)?.code())
     }
 
-    /// Reads until a line equals `last`; what came before and it.
+    /// Returns the lines up to and including `last`.
     ///
     /// # Errors
-    /// If it does not come in time.
+    /// Fails on timeout.
     pub fn until(&self, last: &str) -> Result<Vec<String>> {
         let mut all = Vec::new();
         loop {
@@ -251,7 +251,7 @@ impl Drop for Followed {
 
 /// A line of JSON with terms set to zero; a line that is no JSON is left as it is, and so differs.
 fn json_without_terms(line: &str) -> String {
-    // The names of ids stand where numbers were: they are quoted first.
+    // Placeholders replace numbers, so quote them to get valid JSON.
     let quoted = ["CLUSTER", "MEMBER", "LEASE"].iter().fold(line.to_owned(), |line, name| {
         line.replace(&format!(":{name}"), &format!(":\"{name}\"")).replace(&format!("[{name}"), &format!("[\"{name}\""))
     });
@@ -294,7 +294,7 @@ fn without_header(message: &[u8]) -> Result<String> {
     Ok(kept)
 }
 
-/// Text without numbers, units and the widths that come from them: for what says sizes, times and indexes.
+/// Masks numbers, units and padding in output with sizes, times or indexes.
 #[must_use]
 pub fn without_numbers(text: &str) -> String {
     let mut out = String::new();
@@ -305,7 +305,7 @@ pub fn without_numbers(text: &str) -> String {
             out.push(c);
         }
     }
-    // `#.# GB` and `#` differ only by how large the number is; its sign is no matter of size.
+    // Decimals and units depend only on magnitude. The sign is kept.
     let mut out = out.replace("#.#", "#").replace("#.#", "#");
     for unit in [" kB", " MB", " GB", " B", "ms", "µs", "s"] {
         out = out.replace(&format!("#{unit}"), "#");

@@ -1,4 +1,4 @@
-//! A cluster that begins with one member, and whose members come and go.
+//! A test cluster whose membership can change.
 
 use std::{
     net::SocketAddr,
@@ -17,7 +17,7 @@ use crate::{
     process::{Kind, Options, Role, Server, free_ports},
 };
 
-/// One member, running or not, whose start line is kept.
+/// A member and its command line, running or not.
 #[derive(Debug)]
 pub struct Member {
     pub name: String,
@@ -28,7 +28,7 @@ pub struct Member {
     pub server: Option<Server>,
 }
 
-/// A cluster that began with one member.
+/// A cluster whose membership can change.
 #[derive(Debug)]
 pub struct Growing {
     kind: Kind,
@@ -37,10 +37,10 @@ pub struct Growing {
 }
 
 impl Growing {
-    /// The first member, which is ready then.
+    /// Starts a single-member cluster and waits until it is ready.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if the member does not start.
     pub fn begin(kind: Kind, flags: &[&str]) -> Result<Self> {
         let mut growing = Self { kind, folder: tempfile::tempdir()?, members: Vec::new() };
         let (client, peer) = free_ports()?;
@@ -49,10 +49,10 @@ impl Growing {
         Ok(growing)
     }
 
-    /// So many at once.
+    /// Bootstraps a cluster of `size` members.
     ///
     /// # Errors
-    /// If they do not come to have a leader.
+    /// Fails if no leader is elected.
     pub async fn found(kind: Kind, size: usize, flags: &[&str]) -> Result<Self> {
         let mut growing = Self { kind, folder: tempfile::tempdir()?, members: Vec::new() };
         let places = (0..size).map(|_| free_ports()).collect::<Result<Vec<_>>>()?;
@@ -66,7 +66,7 @@ impl Growing {
         Ok(growing)
     }
 
-    /// One more, which is not started: its start line.
+    /// Configures another member without starting it.
     pub fn plan(&mut self, name: &str, client: SocketAddr, peer: SocketAddr, initial: &str, flags: &[&str]) {
         let data_dir = self.folder.path().join(name);
         let role = Role { name: name.to_owned(), initial: initial.to_owned(), advertise: peer, scheme: "http" };
@@ -81,50 +81,50 @@ impl Growing {
         self.members.push(Member { name: name.to_owned(), client, peer, data_dir, options, server: None });
     }
 
-    /// Starts one and waits until it is ready.
+    /// Starts a member and waits until it is ready.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if it does not become ready.
     pub fn start(&mut self, n: usize) -> Result<()> {
         self.members[n].server = Some(Server::start(self.kind, &self.members[n].options)?);
         Ok(())
     }
 
-    /// Starts one and waits for nothing.
+    /// Starts a member without waiting.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if it cannot be spawned.
     pub fn spawn(&mut self, n: usize) -> Result<()> {
         self.members[n].server = Some(Server::spawn(self.kind, &self.members[n].options)?);
         Ok(())
     }
 
-    /// Ends one without warning, if it has not ended.
+    /// Kills a member if it is running.
     ///
     /// # Errors
-    /// If it cannot be waited for.
+    /// Fails if it cannot be reaped.
     pub fn kill(&mut self, n: usize) -> Result<()> {
         self.members[n].server.take().map_or(Ok(()), |mut server| server.kill())
     }
 
-    /// Leaves data and logs where they are.
+    /// Kills the members but keeps their data and logs.
     #[must_use]
     pub fn keep(mut self) -> PathBuf {
         self.members.clear();
         self.folder.keep()
     }
 
-    /// Where each member of a table stands in [`Self::members`], by its peer URL.
+    /// Finds a member's index in [`Self::members`] by its peer URL.
     #[must_use]
     pub fn place(&self, member: &pb::Member) -> Option<usize> {
         let url = member.peer_ur_ls.first()?;
         self.members.iter().position(|one| *url == format!("http://{}", one.peer))
     }
 
-    /// The member that leads, as it says itself and all others that run say too.
+    /// Returns the leader's index once all running members agree.
     ///
     /// # Errors
-    /// If they do not agree in time.
+    /// Fails on timeout.
     pub async fn leader(&self) -> Result<usize> {
         eventually("agreement on a leader", async || {
             let mut found = Vec::new();
@@ -148,40 +148,40 @@ impl Growing {
         Client::connect(&format!("http://{}", self.members[n].client)).await
     }
 
-    /// What etcdctl prints.
+    /// Runs etcdctl and returns its output.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if etcdctl fails.
     pub fn ctl(&self, n: usize, args: &[&str]) -> Result<String> {
         let printed = Bare::new(self.members[n].client).run(args, "")?;
         ensure!(printed.success, "etcdctl {}: {printed:#?}", args.join(" "));
         Ok(printed.out)
     }
 
-    /// What etcdctl says when it must fail.
+    /// Runs etcdctl and returns its error lines.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if etcdctl succeeds.
     pub fn refused(&self, n: usize, args: &[&str]) -> Result<String> {
         let printed = Bare::new(self.members[n].client).run(args, "")?;
         ensure!(!printed.success, "etcdctl {} succeeded: {printed:#?}", args.join(" "));
         Ok(printed.errors.join("\n"))
     }
 
-    /// Adds a member by etcdctl and starts it with what that printed, as etcd's documentation has it.
+    /// Adds a member with etcdctl and starts it with the printed settings, as etcd documents.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if it cannot be added or spawned.
     pub async fn add(&mut self, through: usize, learner: bool) -> Result<usize> {
         let n = self.plan_added(through, learner).await?;
         self.spawn(n)?;
         Ok(n)
     }
 
-    /// Adds a member by etcdctl and does not start it.
+    /// Adds a member with etcdctl without starting it.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails on timeout.
     pub async fn plan_added(&mut self, through: usize, learner: bool) -> Result<usize> {
         let (client, peer) = free_ports()?;
         let name = format!("m{}", self.members.len() + 1);
@@ -190,7 +190,7 @@ impl Growing {
         if learner {
             args.push("--learner");
         }
-        // Two changes in a row are refused while the last newcomer has not been connected for long enough.
+        // A change is rejected until the previous new member has been connected long enough.
         let printed = eventually("a member that may be added", async || self.ctl(through, &args)).await?;
         let initial = printed
             .lines()
@@ -202,10 +202,10 @@ impl Growing {
         Ok(self.members.len() - 1)
     }
 
-    /// Ids by name, as a member's own table has them.
+    /// Returns the member list from member `n`.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if the request fails.
     pub async fn table(&self, n: usize) -> Result<Vec<pb::Member>> {
         let url = format!("http://{}", self.members[n].client);
         let mut client = Client::connect(&url).await?;
@@ -213,35 +213,35 @@ impl Growing {
         Ok(list.into_inner().members)
     }
 
-    /// The id of the member that goes by the name.
+    /// Returns the ID of the named member.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails if it is not listed.
     pub async fn id(&self, n: usize, name: &str) -> Result<u64> {
         let table = self.table(n).await?;
         Ok(table.iter().find(|member| member.name == name).with_context(|| format!("{table:?}"))?.id)
     }
 
-    /// Waits until the newcomer has said its name, which it does through the log.
+    /// Waits until a new member has published its name through the log.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails on timeout.
     pub async fn has_started(&self, n: usize, newcomer: usize) -> Result<u64> {
         let started = eventually("a newcomer that runs", async || self.id(n, &self.members[newcomer].name).await).await;
         started.with_context(|| self.logs())
     }
 
-    /// Removes a member by etcdctl, as often as it takes.
+    /// Removes a member with etcdctl, with retries.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails on timeout.
     pub async fn remove(&self, through: usize, id: u64) -> Result<()> {
         let hex = format!("{id:x}");
         let others = |n: &usize| *n != through && self.members[*n].server.is_some();
         let others: Vec<_> = (0..self.members.len()).filter(others).collect();
         eventually("a member that may be removed", async || {
             let Err(error) = self.ctl(through, &["member", "remove", &hex]) else { return Ok(()) };
-            // The answer to a member's own removal may be lost with the member.
+            // A member that removes itself may exit before it responds.
             for other in &others {
                 if self.table(*other).await.is_ok_and(|table| table.iter().all(|member| member.id != id)) {
                     return Ok(());
@@ -252,10 +252,10 @@ impl Growing {
         .await
     }
 
-    /// Waits until a member has ended by itself.
+    /// Waits for a member to exit by itself.
     ///
     /// # Errors
-    /// If that does not come about.
+    /// Fails on timeout.
     pub async fn ended(&mut self, n: usize) -> Result<(ExitStatus, String)> {
         let mut server = self.members[n].server.take().context("it runs")?;
         let until = Instant::now() + Duration::from_secs(60);
@@ -269,7 +269,7 @@ impl Growing {
         bail!("{} goes on\n{}", self.members[n].name, server.log())
     }
 
-    /// Client endpoints of those that run.
+    /// Returns the running members' client URLs.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         let running = self.members.iter().filter(|member| member.server.is_some());

@@ -1,4 +1,4 @@
-//! A process that holds a lock: it can be killed and stopped in its tracks, which a task cannot.
+//! A lock holder in a separate process, so that it can be killed or paused.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use conclave_client::{Error, Options, Session, SessionOptions};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Such a process, and the fencing token that it got.
+/// A holder process and its fencing token.
 #[derive(Debug)]
 pub struct Holder {
     pub token: i64,
@@ -20,10 +20,10 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Comes back when it has the lock. `program` is the bin `locks`, which calls [`hold`].
+    /// Starts a holder and waits until it has the lock. `program` is the `locks` binary, which calls [`hold`].
     ///
     /// # Errors
-    /// If it does not get the lock.
+    /// Fails if the lock is not acquired.
     pub fn start(program: &Path, url: &str, lock: &str) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(["--hold", url, lock]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -42,19 +42,19 @@ impl Holder {
         Ok(line.trim().to_owned())
     }
 
-    /// Has it write to the store what only the holder may. What came of it, in a word: `written` or `refused`.
+    /// Makes the holder attempt a guarded write. Returns `written` or `refused`.
     ///
     /// # Errors
-    /// If it is gone.
+    /// Fails if the process has exited.
     pub fn write(&mut self, key: &str) -> Result<String> {
         writeln!(self.stdin, "{key}")?;
         self.line()
     }
 
-    /// Stops it in its tracks, or lets it go on.
+    /// Pauses or resumes the process.
     ///
     /// # Errors
-    /// If it is gone.
+    /// Fails if it has exited.
     pub fn pause(&self, paused: bool) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), if paused { Signal::STOP } else { Signal::CONT })?)
     }
@@ -72,16 +72,16 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // What fails here fails because it is gone already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// What that process does: it takes the lock, says its token, and then writes each key that it is told, if it still may.
+/// Acquires the lock, prints its token, then attempts a guarded write of each key on stdin.
 ///
 /// # Errors
-/// If it does not get the lock.
+/// Fails if the lock is not acquired.
 pub fn hold(url: &str, lock: &str) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -1,5 +1,5 @@
-//! HTTP/2 frame by frame, for what no client library lets one do or see: pings at any pace, settings, last words, and
-//! what attackers do.
+//! A frame-level HTTP/2 client for testing ping rates, settings, GOAWAY and abusive traffic, which client libraries
+//! hide.
 
 use std::{
     io::{Read, Write},
@@ -20,10 +20,10 @@ pub const PING: u8 = 6;
 pub const GOAWAY: u8 = 7;
 pub const WINDOW_UPDATE: u8 = 8;
 pub const CONTINUATION: u8 = 9;
-/// The flag of the last frame of headers, and of the last frame of all of a call.
+/// Flags that end a header block and a stream.
 pub const END_HEADERS: u8 = 4;
 pub const END_STREAM: u8 = 1;
-/// The flag of an answer to a SETTINGS or PING frame.
+/// Acknowledges a SETTINGS or PING frame.
 const ACK: u8 = 1;
 
 /// `SETTINGS_MAX_CONCURRENT_STREAMS`
@@ -38,7 +38,7 @@ pub struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// A frame as it is sent.
+/// Encodes a frame.
 #[must_use]
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a frame has less than 16 MiB");
@@ -49,7 +49,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The headers of a gRPC call of this path, packed without any table or code of Huffman's (RFC 7541, 6).
+/// Encodes gRPC request headers without the dynamic table or Huffman coding (RFC 7541, 6).
 #[must_use]
 pub fn headers(path: &str) -> Vec<u8> {
     const POST_OVER_HTTP: [u8; 2] = [0x83, 0x86];
@@ -66,7 +66,7 @@ pub struct GoAway {
     pub text: String,
 }
 
-/// A connection on which a client has said hello.
+/// A connection whose client preface has been sent.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
@@ -74,7 +74,7 @@ pub struct Connection {
 
 impl Connection {
     /// # Errors
-    /// If nobody answers there.
+    /// Fails if the server is unreachable.
     pub fn open(server: SocketAddr) -> Result<Self> {
         let mut stream = TcpStream::connect(server)?;
         stream.set_nodelay(true)?;
@@ -91,27 +91,27 @@ impl Connection {
         self.write(&frame(kind, flags, stream, payload))
     }
 
-    /// Sends bytes as they are: several frames at once, or a piece of one.
+    /// Sends raw bytes, such as several frames or a partial one.
     ///
     /// # Errors
-    /// If the connection is closed, or the server reads nothing for long.
+    /// Fails if the connection is closed or the write times out.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         Ok(self.stream.write_all(bytes)?)
     }
 
-    /// How long a write or a read may take from now on.
+    /// Sets the read and write timeouts.
     ///
     /// # Errors
-    /// If the system does not know the connection any more.
+    /// Fails if the socket is invalid.
     pub fn set_patience(&mut self, patience: Duration) -> Result<()> {
         self.stream.set_read_timeout(Some(patience))?;
         Ok(self.stream.set_write_timeout(Some(patience))?)
     }
 
-    /// The next frame; nothing at the end of the connection.
+    /// Reads the next frame, or `None` at EOF.
     ///
     /// # Errors
-    /// If none comes in time.
+    /// Fails on timeout.
     pub fn frame(&mut self) -> Result<Option<Frame>> {
         let mut head = [0; 9];
         if self.stream.read(&mut head[..1]).context("no frame")? == 0 {
@@ -150,7 +150,7 @@ impl Connection {
     }
 
     /// # Errors
-    /// If the connection ends without a last word.
+    /// Fails if the connection closes without a GOAWAY.
     pub fn goaway(&mut self) -> Result<GoAway> {
         let payload = self.until(GOAWAY)?.payload;
         let number = |at: usize| -> Result<u32> {
@@ -161,10 +161,10 @@ impl Connection {
         Ok(GoAway { last_stream: number(0)?, code: number(4)?, text })
     }
 
-    /// How many calls the server allows at a time; nothing: any number.
+    /// Returns the server's stream limit, or `None` if unlimited.
     ///
     /// # Errors
-    /// If it does not say hello.
+    /// Fails if no SETTINGS frame arrives.
     pub fn max_concurrent_streams(&mut self) -> Result<Option<u32>> {
         let settings = self.until(SETTINGS)?.payload;
         let found = settings.chunks_exact(6).find(|setting| setting[..2] == MAX_CONCURRENT_STREAMS.to_be_bytes());

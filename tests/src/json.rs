@@ -1,4 +1,4 @@
-//! Calls in JSON over plain HTTP, as whoever has no gRPC makes them.
+//! A minimal HTTP client for the JSON gateway.
 
 use std::{
     io::{BufRead, BufReader, ErrorKind, Read, Write},
@@ -10,29 +10,29 @@ use serde_json::Value;
 
 use crate::client::PATIENCE;
 
-/// An answer as far as it was read: its status and head first.
+/// A response whose body is read on demand.
 #[derive(Debug)]
 pub struct Answer<S> {
     pub status: u16,
-    /// The lines of the head below the status, in small letters.
+    /// Header lines, in lowercase.
     pub head: Vec<String>,
     body: BufReader<S>,
 }
 
-/// Asks on a connection of its own.
+/// Sends a POST on a new connection.
 ///
 /// # Errors
-/// If nobody answers.
+/// Fails if there is no response.
 pub fn post(address: SocketAddr, path: &str, headers: &[(&str, &str)], body: &str) -> Result<Answer<TcpStream>> {
     let stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     ask(stream, "POST", path, headers, body)
 }
 
-/// Asks with any method, over what is open already. With HTTP/1.0 an answer has no chunks and ends with its connection.
+/// Sends a request on `stream`. Uses HTTP/1.0, so the response is not chunked and ends at EOF.
 ///
 /// # Errors
-/// If nobody answers.
+/// Fails if there is no response.
 pub fn ask<S: Read + Write>(
     mut stream: S,
     method: &str,
@@ -61,10 +61,10 @@ pub fn ask<S: Read + Write>(
 }
 
 impl<S: Read> Answer<S> {
-    /// The next line of a stream; nothing at its end.
+    /// Reads the next JSON line, or `None` at EOF.
     ///
     /// # Errors
-    /// If none comes in time, or it is no JSON.
+    /// Fails on timeout or invalid JSON.
     pub fn line(&mut self) -> Result<Option<Value>> {
         let mut line = String::new();
         let length = self.body.read_line(&mut line).context("a line")?;
@@ -78,16 +78,16 @@ impl<S: Read> Answer<S> {
     pub fn text(mut self) -> Result<String> {
         let mut text = String::new();
         match self.body.read_to_string(&mut text) {
-            // With TLS, Go ends without a word of farewell.
+            // Go closes TLS connections without `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(text),
             read => read.map(|_| text).context("an end"),
         }
     }
 
-    /// All of the body, which is one value.
+    /// Parses the body as one JSON value.
     ///
     /// # Errors
-    /// If it does not end, or is no JSON.
+    /// Fails on timeout or invalid JSON.
     pub fn value(self) -> Result<Value> {
         let text = self.text()?;
         serde_json::from_str(&text).with_context(|| format!("no JSON: {text:?}"))

@@ -1,20 +1,24 @@
-//! Everything that judges the server from outside, and the tools for it.
+//! Black-box test infrastructure for the server.
 //!
-//! The oracle is the real etcd 3.7.1 with its own `etcdctl`, built from source by `scripts/peers.sh`. Whatever runs
-//! against Conclave here runs against etcd too, so that a wrong expectation shows as a failure of the oracle.
+//! The oracle is the real etcd 3.7.1 and its `etcdctl`, built by `scripts/peers.sh`. Tests run against both Conclave
+//! and etcd, so a wrong expectation fails on etcd.
 //!
-//! Reading order: [`process`] starts a server of either kind, [`cluster`] several, [`growing`] some that come and go, [`proxy`] is a bad network between them,
-//! [`client`] talks to them, [`differential`] compares the two,
-//! [`sim`] is a machine that crashes on command; [`chaos`] is the same with real processes, judged by [`history`]; [`power`] gives them
-//! disks whose power is cut, and [`rot`] files that are damaged. [`contenders`] want one lock, by the services and by etcd's client library;
-//! a [`holder`] has one, and can be killed.
-//! [`http2`] speaks to a server frame by frame, [`json`] to its gateway. [`drop_in`] starts servers as other people do, by their
-//! [`start_lines`], and [`names`] is where they find each other. [`pki`] makes certificates, and [`secured`] servers that want to see them.
-//! [`lab`] is the operator on a real Kubernetes; [`control_plane`] is one without nodes, over any store.
-//! [`stores`] are the object stores that backups go to.
+//! In reading order:
 //!
-//! *Rules.* A test waits for conditions and never sleeps; ports are the OS's choice; a test that cannot run says
-//! `skipped: no X` by [`process::skip`], and `.ci/run` fails on a skip that `tests/allowed-skips` does not name.
+//! - [`process`] starts one server, [`cluster`] several, and [`growing`] a changing membership. [`proxy`] injects
+//!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
+//! - [`sim`] simulates crashes. [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
+//!   and [`rot`] corrupts files.
+//! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
+//!   be killed.
+//! - [`http2`] sends raw frames, and [`json`] calls the gateway.
+//! - [`drop_in`] starts servers with third-party command lines ([`start_lines`]), and [`names`] provides DNS. [`pki`]
+//!   issues certificates for [`secured`] servers.
+//! - [`lab`] runs the operator on Kubernetes. [`control_plane`] runs Kubernetes without nodes on any store. [`stores`]
+//!   are object stores for backups.
+//!
+//! *Rules.* Tests wait for conditions and never sleep. The OS chooses ports. A test that cannot run prints `skipped: no
+//! X` through [`process::skip`], and `.ci/run` fails on skips not listed in `tests/allowed-skips`.
 
 pub mod bench;
 pub mod chaos;

@@ -1,4 +1,4 @@
-//! A name server that knows one host, `m0.c.test`, and the services on it; and programs that ask it.
+//! A test DNS server for one host, `m0.c.test`, and its SRV records.
 
 use std::{
     collections::HashMap,
@@ -22,17 +22,16 @@ const HOST: &str = "m0.c.test";
 const ADDRESS: u8 = 1;
 const SERVICE: u8 = 33;
 
-/// It answers until the test's process ends.
+/// A DNS server that runs until the test process exits.
 pub struct Names {
     address: SocketAddr,
 }
 
 impl Names {
-    /// Services of the domain `c.test` by their names and ports. Nothing, and it says so, where programs cannot be made to ask
-    /// it: that takes a mount namespace.
+    /// Serves these names and ports under `c.test`. Reports a skip and returns `None` without mount namespaces.
     ///
     /// # Errors
-    /// If no address is free.
+    /// Fails if no address is free.
     pub fn serve(services: &[(&str, u16)]) -> Result<Option<Self>> {
         let mut allowed = Command::new("unshare");
         allowed.args(["--mount", "true"]);
@@ -40,7 +39,7 @@ impl Names {
             skip("no mount namespaces: members in DNS are not looked for");
             return Ok(None);
         }
-        // Tests that run at the same time have one each.
+        // Concurrent tests each get their own address.
         let socket = (77..=177).find_map(|n| UdpSocket::bind((Ipv4Addr::new(127, 0, 0, n), 53)).ok());
         let socket = socket.context("no free address for a name server")?;
         let address = socket.local_addr()?;
@@ -55,18 +54,18 @@ impl Names {
         Ok(Some(Self { address }))
     }
 
-    /// The program, in a world in which there is no other name server.
+    /// Returns a command that runs `program` with only this DNS server.
     ///
     /// # Errors
-    /// If a file cannot be written.
+    /// Fails if `resolv.conf` cannot be written.
     pub fn asked_by(&self, program: &Program) -> Result<Command> {
         self.asked_from(&program.at("resolv.conf"), &program.path)
     }
 
-    /// The same for any program; the settings go into that file.
+    /// Like `asked_by`, for any program. Writes the resolver settings to `resolv`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn asked_from(&self, resolv: &Path, program: &Path) -> Result<Command> {
         fs::write(resolv, format!("nameserver {}\n", self.address.ip()))?;
         let mut command = Command::new("unshare");
@@ -90,7 +89,7 @@ fn answer(query: &[u8], services: &HashMap<String, u16>) -> Vec<u8> {
             services.get(&name).map(|port| [&[0, 0, 0, 0][..], &port.to_be_bytes(), b"\x02m0\x01c\x04test\0"].concat())
         }
         ADDRESS if name == HOST => Some(vec![127, 0, 0, 1]),
-        // There is such a name, without an address of version 6.
+        // The name exists but has no IPv6 address.
         _ if name == HOST => Some(Vec::new()),
         _ => None,
     };

@@ -1,4 +1,4 @@
-//! Certificates as authorities make them, good ones and defective ones, and a client that shows them.
+//! Issues valid and defective test certificates, and connects with them.
 
 use std::{
     fs,
@@ -37,9 +37,9 @@ use crate::client::PATIENCE;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// An authority, and the folder into which it writes what it makes.
+/// A CA and its output directory.
 pub struct Authority {
-    /// Its own certificate.
+    /// The CA certificate.
     pub file: PathBuf,
     folder: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -53,12 +53,12 @@ pub struct Issued {
     pub serial: Vec<u8>,
 }
 
-/// A certificate to be made.
+/// Options for a new certificate.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub common_name: &'static str,
     pub hosts: Vec<&'static str>,
-    /// Days from now on which its time begins and ends.
+    /// Start and end of validity, in days from now.
     pub days: (i32, i32),
     pub usages: Vec<ExtendedKeyUsagePurpose>,
     pub is_authority: bool,
@@ -98,7 +98,7 @@ impl Wish {
     }
 }
 
-/// Above zero, so that no tool takes it for a negative number.
+/// Returns a random serial that no tool reads as negative.
 fn serial() -> Vec<u8> {
     let mut serial: [u8; 8] = rand::random();
     serial[0] = serial[0] & 0x3f | 0x40;
@@ -159,7 +159,7 @@ impl Authority {
     }
 }
 
-/// What shows this certificate, and takes whoever answers.
+/// Returns a client config that presents `shown` and accepts any server.
 fn showing(shown: Option<&Issued>) -> Result<ClientConfig> {
     let mut config = client_config(&TlsFlags::default(), &Trusting::Anybody, None).map_err(anyhow::Error::msg)?;
     if let Some(issued) = shown {
@@ -171,10 +171,10 @@ fn showing(shown: Option<&Issued>) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// A connection with TLS to whoever is there, by a client who shows this.
+/// Opens a TLS connection that presents `shown` and accepts any server.
 ///
 /// # Errors
-/// If nobody is there.
+/// Fails if the server is unreachable.
 pub fn open(address: SocketAddr, shown: Option<&Issued>) -> Result<StreamOwned<ClientConnection, TcpStream>> {
     let socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(PATIENCE))?;
@@ -182,15 +182,15 @@ pub fn open(address: SocketAddr, shown: Option<&Issued>) -> Result<StreamOwned<C
     Ok(StreamOwned::new(session, socket))
 }
 
-/// What a server says to a GET with TLS, and the certificate that it shows; who it is does not matter here.
+/// Sends an HTTPS GET. Returns the response and the server's unverified certificate.
 ///
 /// # Errors
-/// If it does not let this client in.
+/// Fails if the server rejects the client.
 pub fn get(address: SocketAddr, path: &str, shown: Option<&Issued>) -> Result<(String, CertificateDer<'static>)> {
     let mut stream = open(address, shown)?;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
     let mut answer = String::new();
-    // Go ends without a word of farewell.
+    // Go closes without `close_notify`.
     let ended = stream.read_to_string(&mut answer);
     if answer.is_empty() {
         ended?;
@@ -200,15 +200,15 @@ pub fn get(address: SocketAddr, path: &str, shown: Option<&Issued>) -> Result<(S
     Ok((answer, server))
 }
 
-/// A connection for gRPC with TLS; who the server is does not matter here.
+/// Opens a gRPC channel over TLS without verifying the server.
 ///
 /// # Errors
-/// If the server does not let this client in.
+/// Fails if the server rejects the client.
 pub async fn connect(address: SocketAddr, shown: Option<&Issued>) -> Result<Channel> {
     let mut config = showing(shown)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = Connector { address, tls: Arc::new(config).into() };
-    // The connector does TLS itself, so the transport underneath is told of none.
+    // The connector handles TLS, so the endpoint uses `http`.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(format!("https://{address}").parse()?);
     endpoint.connect_with_connector(connector).await.with_context(|| format!("connecting to {address} with TLS"))
 }

@@ -1,7 +1,7 @@
-//! Real servers as child processes: an etcd or a conclave, each with its own ports and data folder.
+//! Runs etcd or Conclave as a child process, with its own ports and data directory.
 //!
-//! Both are given the same flags, which is itself a test of Conclave's. A server is ready when it says so in its log;
-//! it is killed and its folder removed when its [`Server`] is dropped.
+//! Both get the same flags, which also tests Conclave's compatibility. Readiness is detected from the log. Dropping a
+//! [`Server`] kills it and removes its temporary directory.
 
 use std::{
     collections::VecDeque,
@@ -23,19 +23,19 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// What both servers log once they answer clients.
+/// The readiness log message of both servers.
 const READY: &str = "ready to serve client requests";
 /// etcd needs about a second; the rest is for a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for an end after SIGTERM: the drain bound of both servers is below it.
+/// Timeout for exit after SIGTERM, above both servers' drain timeouts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines of log kept for the message of a failure.
 const LOG_TAIL: usize = 60;
 
-/// The most that a process ever held (VmHWM).
+/// Returns a process's peak resident memory (VmHWM).
 ///
 /// # Errors
-/// If there is no such process.
+/// Fails if there is no such process.
 pub fn peak_memory_mb(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with("VmHWM")).context("a field of /proc")?;
@@ -43,7 +43,7 @@ pub fn peak_memory_mb(pid: u32) -> Result<u64> {
     Ok(kb / 1024)
 }
 
-/// Which program serves.
+/// The server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Etcd,
@@ -51,7 +51,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The name it goes by in reports.
+    /// Returns the name used in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -75,34 +75,34 @@ impl Kind {
 /// How a server is started.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Flags beside those for folder and ports.
+    /// Flags in addition to those for directory and ports.
     pub flags: Vec<String>,
-    /// Environment beside the inherited one.
+    /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// A folder that outlives the server; without it the server has a temporary one.
+    /// A persistent data directory. If `None`, a temporary one is used.
     pub data_dir: Option<PathBuf>,
-    /// Where it listens, for clients and for peers; without it the OS chooses. A member that has not finished its first
-    /// start must keep its peer URL, from which its id is made.
+    /// Client and peer addresses; free ports by default. A member must keep its peer URL until its first start
+    /// completes, because its ID derives from it.
     pub addresses: Option<(SocketAddr, SocketAddr)>,
-    /// Its name and the initial cluster, of which it is one; without it the server is alone.
+    /// Name and initial cluster. If `None`, the server is the only member.
     pub cluster: Option<Role>,
-    /// Another executable than that of its kind.
+    /// Overrides the default executable.
     pub program: Option<PathBuf>,
-    /// A program that runs the server: its name and arguments, before the server's own.
+    /// A command prefix that runs the server.
     pub under: Vec<String>,
-    /// All that it logs is appended here.
+    /// A file to append the log to.
     pub log: Option<PathBuf>,
 }
 
-/// A server's part in a cluster of several.
+/// A server's identity in a cluster.
 #[derive(Clone, Debug)]
 pub struct Role {
     pub name: String,
-    /// As `--initial-cluster` has it.
+    /// The value of `--initial-cluster`.
     pub initial: String,
-    /// Where the others reach it, if not where it listens.
+    /// The advertised peer address.
     pub advertise: SocketAddr,
-    /// Of its own URLs: `http` or `https`.
+    /// URL scheme: `http` or `https`.
     pub scheme: &'static str,
 }
 
@@ -125,8 +125,8 @@ impl Server {
     /// # Errors
     /// If it ends before that; the end of its log is in the error.
     pub fn start(kind: Kind, options: &Options) -> Result<Self> {
-        // Another process may take a port between our look and the server's bind: then the server ends, and new ports
-        // are tried. Three losses in a row are not chance.
+        // Another process may take a port before the server binds it, so retry with new ports. Three failures in a row
+        // indicate a real problem.
         let mut last = None;
         for _ in 0..3 {
             match Self::start_once(kind, options) {
@@ -152,10 +152,10 @@ impl Server {
         }
     }
 
-    /// Starts a server and waits for nothing: of several, one may need the others before it is ready.
+    /// Starts a server without waiting, as it may need others to become ready.
     ///
     /// # Errors
-    /// If it cannot be started at all.
+    /// Fails if it cannot be spawned.
     pub fn spawn(kind: Kind, options: &Options) -> Result<Self> {
         let (client, peer) = options.addresses.map_or_else(free_ports, Ok)?;
         let (data_dir, folder) = match &options.data_dir {
@@ -211,10 +211,10 @@ impl Server {
         tail.iter().map(String::as_str).collect::<Vec<_>>().join("\n")
     }
 
-    /// Ends it without warning, as a power cut would end its process.
+    /// Kills the process with SIGKILL.
     ///
     /// # Errors
-    /// If it cannot be waited for.
+    /// Fails if it cannot be reaped.
     pub fn kill(&mut self) -> Result<()> {
         if self.child.try_wait()?.is_none() {
             self.child.kill()?;
@@ -223,38 +223,38 @@ impl Server {
         Ok(())
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status if the process has exited.
     ///
     /// # Errors
-    /// If it cannot be asked.
+    /// Fails if the status cannot be read.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// Waits until it has ended by itself; the last lines that it logged.
+    /// Waits for the process to exit and returns its log tail.
     ///
     /// # Errors
-    /// If it does not end within the bound for a stop.
+    /// Fails on timeout.
     pub fn last_words(&mut self) -> Result<String> {
         wait_for_end(&mut self.child, STOP_TIMEOUT).with_context(|| self.log())?;
-        // Who reads the log hangs up at its end.
+        // The log reader closes this channel at EOF.
         self.ready.iter().for_each(drop);
         Ok(self.log())
     }
 
-    /// Stops it in its tracks, or lets it go on.
+    /// Pauses or resumes the process.
     ///
     /// # Errors
-    /// If it is gone.
+    /// Fails if it has exited.
     pub fn pause(&self, paused: bool) -> Result<()> {
         kill_process(Pid::from_child(&self.child), if paused { Signal::STOP } else { Signal::CONT })?;
         Ok(())
     }
 
-    /// Asks it to end, and waits.
+    /// Sends SIGTERM and waits for exit.
     ///
     /// # Errors
-    /// If it does not end within the bound.
+    /// Fails on timeout.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::TERM)?;
@@ -264,13 +264,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The process must go whatever the test did; what fails here fails because it is gone already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// How a program ended that was expected to end by itself.
+/// The result of a completed command.
 #[derive(Debug)]
 pub struct Ended {
     pub status: ExitStatus,
@@ -278,10 +278,10 @@ pub struct Ended {
     pub stderr: String,
 }
 
-/// Runs a command to its end, which must come within the bound for a stop.
+/// Runs a command to completion.
 ///
 /// # Errors
-/// If it does not end in time; it is killed then.
+/// Kills it and fails after the stop timeout.
 pub fn run_to_end(mut command: Command) -> Result<Ended> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
         command.env_remove(name);
@@ -305,10 +305,10 @@ fn read_all(mut from: impl std::io::Read + Send + 'static) -> thread::JoinHandle
     })
 }
 
-/// Waits for a child's end without a loop of naps: a thread of its own may block on the pid.
+/// Waits for a child to exit, blocking in a helper thread instead of polling.
 ///
 /// # Errors
-/// If it does not end in time; it is killed then.
+/// Kills the child and fails on timeout.
 pub fn wait_for_end(child: &mut Child, timeout: Duration) -> Result<ExitStatus> {
     let pid = Pid::from_child(child);
     let (done, ended) = mpsc::channel();
@@ -339,7 +339,7 @@ pub fn basic_flags(data_dir: &Path, client: SocketAddr, peer: SocketAddr) -> Vec
 }
 
 impl Role {
-    /// The flags of a server with this part.
+    /// Returns the server flags for this role.
     #[must_use]
     pub fn flags(&self, data_dir: &Path, client: SocketAddr, peer: SocketAddr) -> Vec<String> {
         let scheme = self.scheme;
@@ -351,7 +351,7 @@ impl Role {
             format!("--initial-advertise-peer-urls={scheme}://{}", self.advertise),
             format!("--initial-cluster={}", self.initial),
         ];
-        // etcd says a word about its default name; a server that is alone keeps it.
+        // etcd warns about its default name. A single server keeps that name.
         if self.name != "default" {
             flags.push(format!("--name={}", self.name));
         }
@@ -359,17 +359,16 @@ impl Role {
     }
 }
 
-/// Ports that the OS never gives to a connection that goes out, nor to who asks for any port.
+/// Ports below the OS's ephemeral range.
 const PORTS: Range<u16> = 10_000..32_000;
 
-/// Two ports that nobody listens on.
+/// Returns two unused ports.
 ///
-/// Those that the OS chooses may go to two members, one after the other, or to a connection between the look and the
-/// bind; then a member does not come, as once within a hundred clusters of `crash_points_cluster`. None of these is given
-/// twice in a round of [`PORTS`], which another process begins elsewhere.
+/// An OS-assigned port could go to two members in turn, or to an outgoing connection before the bind. This function
+/// instead cycles through [`PORTS`] from a random start per process.
 ///
 /// # Errors
-/// If there are none left.
+/// Fails if no port is free.
 pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
     static NEXT: OnceLock<AtomicU32> = OnceLock::new();
     let next = NEXT.get_or_init(|| AtomicU32::new(rand::random()));
@@ -386,7 +385,7 @@ pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
     Ok((free()?, free()?))
 }
 
-/// Reads the log to its end so that the server never blocks on it; tells when it is ready.
+/// Drains the log so that the server never blocks on it, and signals readiness.
 fn watch_log(
     stderr: impl std::io::Read + Send + 'static,
     tail: Arc<Mutex<VecDeque<String>>>,
@@ -398,7 +397,7 @@ fn watch_log(
             let Ok(line) = line else { break };
             let line = String::from_utf8_lossy(&line).into_owned();
             if let Some(file) = &mut file {
-                // A log that cannot be kept is no reason to stop reading it.
+                // Keep draining even if the file cannot be written.
                 let _ = writeln!(file, "{line}");
             }
             if line.contains(READY) {
@@ -420,31 +419,31 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate stands in the root's folder")
 }
 
-/// The folder of the real `etcd`, `etcdctl` and `etcdutl`, built once into the user's cache.
+/// Returns the directory of `etcd`, `etcdctl` and `etcdutl`, built once into the user's cache.
 ///
 /// # Errors
-/// If they cannot be built; a test must fail then, for without its oracle it shows nothing.
+/// Fails if the build fails. Tests must not pass without their oracle.
 pub fn peers() -> Result<PathBuf> {
     static PEERS: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let built = PEERS.get_or_init(|| script("scripts/peers.sh", &[]).map_err(|e| format!("{e:#}")));
     built.clone().map_err(anyhow::Error::msg)
 }
 
-/// Of a control plane.
+/// A control plane version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kubernetes {
-    /// The lab's.
+    /// The version used by the lab.
     #[value(name = "1.36")]
     V36,
-    /// It lists by `RangeStream`.
+    /// Lists with `RangeStream`.
     #[value(name = "1.37")]
     V37,
 }
 
-/// The folder of the programs of a real Kubernetes, built once into the user's cache.
+/// Returns the directory of the Kubernetes binaries, built once into the user's cache.
 ///
 /// # Errors
-/// If they cannot be built.
+/// Fails if the build fails.
 pub fn kubernetes(version: Kubernetes) -> Result<PathBuf> {
     static BUILT: [OnceLock<Result<PathBuf, String>>; 2] = [OnceLock::new(), OnceLock::new()];
     let (built, module): (_, &[_]) = match version {
@@ -455,19 +454,17 @@ pub fn kubernetes(version: Kubernetes) -> Result<PathBuf> {
     built.clone().map_err(anyhow::Error::msg)
 }
 
-/// The folder of the object stores that backups are tried against, got once into the user's cache.
+/// Returns the directory of the object stores for backup tests, installed once into the user's cache.
 ///
 /// # Errors
-/// If they cannot be built.
+/// Fails if the build fails.
 pub fn stores() -> Result<PathBuf> {
     static STORES: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let built = STORES.get_or_init(|| script("scripts/stores.sh", &[]).map_err(|e| format!("{e:#}")));
     built.clone().map_err(anyhow::Error::msg)
 }
 
-/// The `conclave` executable: `CONCLAVE_BIN`, or what cargo builds from this tree.
-///
-/// Built here rather than found, so that a test can never judge a stale binary.
+/// Returns `CONCLAVE_BIN`, or builds `conclave` from this tree so that tests never run a stale binary.
 fn conclave() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let built = BUILT.get_or_init(|| build_conclave().map_err(|e| format!("{e:#}")));
@@ -494,10 +491,10 @@ pub fn conclavectl() -> Result<PathBuf> {
     built.clone().map_err(anyhow::Error::msg)
 }
 
-/// Cargo in the repository's root, whoever started this process.
+/// Returns a cargo command in the repository root.
 ///
-/// What cargo tells a program or a test of its package is no news for another cargo, but the build script of `ring` looks at it, and ring
-/// and all that depends on it would be built anew, here and again by the next cargo that is started by hand.
+/// Removes inherited package variables. The build script of `ring` tracks them, so they would rebuild it and its
+/// dependents, both now and on the next manual build.
 #[must_use]
 pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -509,8 +506,8 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Asks cargo for the packages that the scripts ask it for: with others it would choose other features of what they depend
-/// on, and build all of it once more.
+/// Builds with the same package selection as the scripts. Another selection would change features and rebuild
+/// everything.
 fn build(program: &str) -> Result<PathBuf> {
     let mut command = cargo();
     command.args(["build", "--quiet", "--bin", program]);
@@ -537,7 +534,7 @@ fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 
-/// Says that a test cannot run here. Written past the test runner's capture, and to the list that `.ci/run` checks.
+/// Reports a skipped test, bypassing output capture, and adds it to the list that `.ci/run` checks.
 pub fn skip(reason: &str) {
     let line = format!("skipped: {reason}\n");
     let _ = std::io::stderr().write_all(line.as_bytes());
@@ -547,10 +544,10 @@ pub fn skip(reason: &str) {
     }
 }
 
-/// A value without labels on the page of metrics.
+/// Reads one series from `/metrics`.
 ///
 /// # Errors
-/// If there is none.
+/// Fails if it is missing.
 pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
     let mut stream = std::net::TcpStream::connect(address)?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
@@ -559,15 +556,15 @@ pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
     Ok(line.rsplit(' ').next().context("a number")?.parse()?)
 }
 
-/// Each sync of a server that runs takes so much longer, for as long as this lives.
+/// Delays a running server's syncs until dropped.
 #[derive(Debug)]
 pub struct SlowDisk(Child);
 
 impl SlowDisk {
-    /// Of Conclave's raft log: a tracer makes every call of a thread dear, so the others are left alone.
+    /// Attaches to the Raft log thread only, because tracing slows every system call.
     ///
     /// # Errors
-    /// If strace cannot attach.
+    /// Fails if strace cannot attach.
     pub fn of(server: &Server, delay: Duration) -> Result<Self> {
         let mut threads = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten();
         let log = threads.find(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"log\n"));
@@ -588,7 +585,7 @@ impl Drop for SlowDisk {
     }
 }
 
-/// Asks strace to let go, and kills it if it does not: when its process ends at that moment, it may wait for it for ever.
+/// Detaches strace, and kills it on timeout: it can hang if the traced process exits at the same time.
 pub(crate) fn end_tracer(tracer: &mut Child) {
     const LETS_GO: Duration = Duration::from_secs(10);
     let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, LETS_GO));

@@ -1,5 +1,4 @@
-//! A bad network in front of one member: it delays what goes through, cuts connections in the middle of a frame, flips
-//! bits, or swallows everything without a word.
+//! A TCP proxy for one member that delays data, cuts connections mid-frame, flips bits or silently drops traffic.
 
 use std::{
     io::{Read, Write},
@@ -16,23 +15,23 @@ use anyhow::Result;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// What the network does, and how often it did. All of it may be changed while connections are open.
+/// Fault settings and counters. They may change while connections are open.
 #[derive(Debug, Default)]
 pub struct Faults {
-    /// Longest delay of a piece, in milliseconds.
+    /// Maximum delay per chunk, in milliseconds.
     pub delay_ms: AtomicU64,
-    /// One piece in so many is cut, and the connection with it; 0: none.
+    /// Cuts the connection in one of this many chunks; 0 disables.
     pub cut_one_in: AtomicU64,
-    /// One piece in so many has a bit flipped; 0: none.
+    /// Flips a bit in one of this many chunks; 0 disables.
     pub flip_one_in: AtomicU64,
-    /// Nothing gets through, and nobody is told.
+    /// Silently drops all data.
     pub black_hole: AtomicBool,
     pub cuts: AtomicU64,
     pub flips: AtomicU64,
 }
 
 impl Faults {
-    /// The network is good again.
+    /// Clears all faults.
     pub fn heal(&self) {
         self.delay_ms.store(0, SeqCst);
         self.cut_one_in.store(0, SeqCst);
@@ -58,12 +57,12 @@ impl Proxy {
         let faults = Arc::new(Faults::default());
         let target = Arc::new(Mutex::new(None::<SocketAddr>));
         let (shared, to) = (Arc::clone(&faults), Arc::clone(&target));
-        // Lives as long as the process of the test: nobody dials it when its member is gone.
+        // Runs until the test process exits; it is idle once its member is gone.
         thread::spawn(move || {
             let mut seeds = ChaCha8Rng::seed_from_u64(seed);
             for from in listener.incoming().map_while(Result::ok) {
                 let to = *to.lock().expect("nobody panics with it");
-                // Without anybody behind it the connection ends at once, as at a port where nobody listens.
+                // Without a reachable target, close immediately, like an unused port.
                 let Some(to) = to.and_then(|to| TcpStream::connect(to).ok()) else { continue };
                 for (from, to) in [(&from, &to), (&to, &from)] {
                     let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { continue };
@@ -80,7 +79,7 @@ impl Proxy {
         Ok(Self { address, faults, target })
     }
 
-    /// Where to pass on what comes.
+    /// Sets the address to forward to.
     pub fn set_target(&self, target: SocketAddr) {
         *self.target.lock().expect("nobody panics with it") = Some(target);
     }

@@ -10,7 +10,7 @@ use crate::{
     process::{Kind, Options, Server, free_ports},
 };
 
-/// A folder with an authority and a good pair.
+/// A directory with a CA and a valid key pair.
 pub struct Papers {
     pub folder: tempfile::TempDir,
     pub authority: Authority,
@@ -40,7 +40,7 @@ impl Papers {
         self.authority.issue(name, &Wish { common_name: name, ..Wish::default() })
     }
 
-    /// The flags of one side: its prefix, a pair, and whether clients must show certificates.
+    /// Returns TLS flags with `prefix` that present `shown`. `asks` requires client certificates.
     #[must_use]
     pub fn flags(&self, prefix: &str, shown: &Issued, asks: bool) -> Vec<String> {
         let mut flags = vec![
@@ -55,10 +55,10 @@ impl Papers {
     }
 }
 
-/// A server whose client port has TLS, with these flags beside.
+/// Starts a server with TLS on its client port and these extra flags.
 ///
 /// # Errors
-/// If it does not start.
+/// Fails if it does not start.
 pub fn secure(kind: Kind, flags: Vec<String>) -> Result<Server> {
     let (client, peer) = free_ports()?;
     let urls = ["listen", "advertise"].map(|what| format!("--{what}-client-urls=https://{client}"));
@@ -69,7 +69,7 @@ pub fn secure(kind: Kind, flags: Vec<String>) -> Result<Server> {
 /// etcdctl, or a program like it, with a certificate.
 pub struct Ctl {
     pub bare: Bare,
-    /// The endpoint, the authority, and what is shown.
+    /// Flags for the endpoint, CA and client certificate.
     pub flags: Vec<String>,
 }
 
@@ -109,10 +109,10 @@ impl Ctl {
         Ok(())
     }
 
-    /// Runs lines of words, one after the other, and each must succeed.
+    /// Runs command lines in order.
     ///
     /// # Errors
-    /// The first that does not.
+    /// Returns the first failure.
     pub fn all(&self, lines: &[&str]) -> Result<()> {
         for line in lines {
             let printed = self.run(&line.split(' ').collect::<Vec<_>>())?;

@@ -1,4 +1,4 @@
-//! The start lines and certificates of those who put Conclave where an etcd was: kubeadm's and bitnami's.
+//! The command lines and certificates that kubeadm and Bitnami use for etcd.
 
 use std::{net::SocketAddr, path::Path};
 
@@ -12,12 +12,12 @@ use crate::{
     secured::{Ctl, Papers},
 };
 
-/// What kubeadm makes for the etcd of a node.
+/// kubeadm's etcd setup for one node.
 pub struct Kubeadm {
     pub papers: Papers,
-    /// What its probes and operators show.
+    /// The client certificate for probes and administrators.
     pub health: Issued,
-    /// Where the node itself connects, and where other nodes do.
+    /// Client addresses for the local node and for other nodes.
     pub clients: [SocketAddr; 2],
     pub metrics: SocketAddr,
     pub args: Vec<String>,
@@ -76,7 +76,7 @@ impl Kubeadm {
     }
 }
 
-/// What bitnami's chart has in the environment that is not etcd's.
+/// Variables that Bitnami's chart sets but etcd does not define.
 pub const STRANGERS_OF_BITNAMI: [(&str, &str); 6] = [
     ("ETCD_ON_K8S", "yes"),
     ("ETCD_START_FROM_SNAPSHOT", "no"),

@@ -1,5 +1,5 @@
-//! Object stores of the kinds that clouds have, as processes: versitygw (S3, checks signatures), Azurite (Azure, checks
-//! signatures), and our own front for Google's XML dialect, which no emulator speaks (`tests/stores`). And a folder.
+//! Backup targets for tests: versitygw (S3) and Azurite (Azure), which both check signatures, a local directory, and a
+//! custom server for Google's XML API, which no emulator supports (`tests/stores`).
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::process::{Ended, conclavectl, free_ports, run_to_end, skip, stores};
 
-/// Azurite has this account, with a key that the world knows.
+/// Azurite's built-in account and its publicly documented key.
 const ACCOUNT: &str = "devstoreaccount1";
 const ACCOUNT_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// Node needs seconds on a loaded machine.
@@ -38,10 +38,10 @@ pub struct Store {
 }
 
 impl Store {
-    /// Nothing: this machine lacks what it needs, which was said.
+    /// Starts a store. Reports a skip and returns `None` if a dependency is missing.
     ///
     /// # Errors
-    /// If it does not come.
+    /// Fails if the store does not start.
     pub fn start(cloud: Cloud) -> Result<Option<Self>> {
         if cloud == Cloud::Azure && Command::new("npm").arg("--version").output().is_err() {
             skip("no npm: backups to Azure are not tried");
@@ -63,10 +63,10 @@ impl Store {
         Ok(Some(store))
     }
 
-    /// Starts it, or starts it again where it was.
+    /// Starts or restarts the process at the same address.
     ///
     /// # Errors
-    /// If it does not come.
+    /// Fails if it does not start.
     pub fn spawn(&mut self) -> Result<()> {
         let address = self.address.to_string();
         let mut command = match self.cloud {
@@ -104,10 +104,10 @@ impl Store {
         Ok(())
     }
 
-    /// Without warning.
+    /// Kills the process.
     ///
     /// # Errors
-    /// If it cannot be waited for.
+    /// Fails if it cannot be reaped.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -126,20 +126,20 @@ impl Store {
         self.address
     }
 
-    /// Where it keeps what it has, if on disk.
+    /// Returns the directory of on-disk objects.
     #[must_use]
     pub fn objects(&self) -> PathBuf {
         self.folder.path().join("objects")
     }
 
-    /// How many bytes it has taken, as far as they are on disk.
+    /// Returns the bytes stored on disk.
     ///
     /// # Errors
-    /// If its folder cannot be read.
+    /// Never fails: unreadable entries count as 0.
     pub fn taken(&self) -> Result<u64> {
         fn walk(folder: &Path) -> u64 {
             let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-            // What is gone between the look and the next one counts nothing.
+            // Ignore files deleted during the scan.
             let size =
                 |path: PathBuf| if path.is_dir() { walk(&path) } else { path.metadata().map_or(0, |meta| meta.len()) };
             entries.map(|entry| size(entry.path())).sum()
@@ -147,7 +147,7 @@ impl Store {
         Ok(walk(&self.objects()))
     }
 
-    /// The flag and URL of a place in it.
+    /// Returns the URL of a backup location in this store.
     #[must_use]
     pub fn url(&self, bucket: &str, prefix: &str) -> String {
         match self.cloud {
@@ -158,10 +158,10 @@ impl Store {
         }
     }
 
-    /// `conclavectl backup …` with everything that leads to this store.
+    /// Returns a `conclavectl backup` command with this store's endpoint and credentials.
     ///
     /// # Errors
-    /// If there is no conclavectl.
+    /// Fails if conclavectl cannot be built.
     pub fn command(&self, args: &[&str]) -> Result<Command> {
         let mut command = Command::new(conclavectl()?);
         for (name, _) in std::env::vars().filter(|(name, _)| {
@@ -170,7 +170,7 @@ impl Store {
             command.env_remove(name);
         }
         command.arg("backup").args(args);
-        // No proxy stands between a test and its own machine.
+        // Do not use an HTTP proxy for loopback.
         command.env("NO_PROXY", "127.0.0.1");
         match self.cloud {
             Cloud::Folder => {}
@@ -190,7 +190,7 @@ impl Store {
         Ok(command)
     }
 
-    /// What makes [`Store::command`] somebody who is not let in.
+    /// Returns an environment variable that gives [`Store::command`] invalid credentials.
     #[must_use]
     pub fn wrong_credentials(&self) -> Option<(&'static str, &'static str)> {
         match self.cloud {

@@ -1,4 +1,4 @@
-//! Clients that write without a pause, go to another member when one fails them, and remember what was acknowledged.
+//! Clients that write continuously, fail over between members, and record acknowledged writes.
 
 use std::{
     collections::BTreeMap,
@@ -15,20 +15,20 @@ use conclave_proto::etcdserverpb as pb;
 
 use crate::client::Client;
 
-/// A member that has not answered for so long is not asked again at once.
+/// Timeout before trying another member.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A client that was refused asks another one, but not faster than this.
+/// Minimum interval between retries.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What was acknowledged, and when.
+/// Acknowledged writes and their timing.
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     pub values: BTreeMap<String, String>,
     last: Option<Instant>,
     pub longest_gap: Duration,
-    /// The longest since somebody asked.
+    /// The longest gap since the last query.
     gap: Duration,
-    /// What was answered instead, and how often; each of these writes was made again, at another member.
+    /// Error counts by message. Each failed write was retried on another member.
     pub failures: BTreeMap<String, usize>,
 }
 
@@ -41,13 +41,13 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// So many writers, spread over the endpoints. Each writes keys of its own, under `prefix`.
+    /// Starts writers, spread over the endpoints. Each writes its own keys under `prefix`.
     #[must_use]
     pub fn start(urls: Vec<String>, writers: usize, prefix: &str) -> Self {
         Self::paced(urls, writers, prefix, Duration::ZERO)
     }
 
-    /// As [`Self::start`], and each begins a write that often: where the number of keys must stay small.
+    /// Like [`Self::start`], but each writer sends one write per `rest`, which limits the number of keys.
     #[must_use]
     pub fn paced(urls: Vec<String>, writers: usize, prefix: &str, rest: Duration) -> Self {
         let acknowledged = Arc::<Mutex<Acknowledged>>::default();
@@ -74,7 +74,7 @@ impl Writers {
         self.acknowledged.lock().expect("nobody panics with it").values.len()
     }
 
-    /// The longest time without an acknowledged write since this was last asked, the one that is not over included.
+    /// Returns the longest time without an acknowledged write since the last call, including the current gap.
     #[must_use]
     pub fn gap(&self) -> Duration {
         let mut acknowledged = self.acknowledged.lock().expect("nobody panics with it");
@@ -82,10 +82,10 @@ impl Writers {
         std::mem::take(&mut acknowledged.gap).max(open)
     }
 
-    /// Waits until so many more were acknowledged.
+    /// Waits for `writes` more acknowledgements.
     ///
     /// # Errors
-    /// If they are not in time.
+    /// Fails on timeout.
     pub async fn more(&self, writes: usize) -> Result<()> {
         let enough = self.count() + writes;
         crate::cluster::eventually("progress of the writers", async || {
@@ -96,10 +96,10 @@ impl Writers {
         .await
     }
 
-    /// Ends them.
+    /// Stops the writers.
     ///
     /// # Errors
-    /// If one panicked.
+    /// Fails if one panicked.
     pub fn stop(self) -> Result<Acknowledged> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("a writer panicked")?;
@@ -107,7 +107,6 @@ impl Writers {
     }
 }
 
-/// One of them.
 struct Writer {
     urls: Vec<String>,
     at: usize,
@@ -141,7 +140,7 @@ impl Writer {
                     beat.tick().await;
                 }
             } else {
-                // The write may have been done all the same; it is made again under the same key with the same value.
+                // The write may have succeeded, so retry with the same key and value.
                 client = None;
                 at += 1;
                 pause.tick().await;
@@ -151,7 +150,7 @@ impl Writer {
 }
 
 impl Acknowledged {
-    /// True: it has to be made again.
+    /// Records an attempt and returns whether it must be retried.
     fn note(&mut self, attempt: Result<()>, key: String, value: String) -> bool {
         if let Err(error) = attempt {
             *self.failures.entry(format!("{error:#}")).or_default() += 1;
@@ -166,10 +165,10 @@ impl Acknowledged {
         false
     }
 
-    /// Everything that was acknowledged is in the key space of the member at `url`, read locally.
+    /// Checks with a serializable read that the member at `url` has every acknowledged write.
     ///
     /// # Errors
-    /// What is missing.
+    /// Reports the first missing or wrong value.
     pub async fn check(&self, url: &str, prefix: &str) -> Result<()> {
         let mut end = prefix.as_bytes().to_vec();
         *end.last_mut().context("a prefix")? += 1;

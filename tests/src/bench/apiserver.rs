@@ -1,5 +1,5 @@
-//! What a real Kubernetes feels of its store: many workers make, change, list and delete objects while one watches them all, the
-//! API server compacts, and the leader of the store is killed.
+//! Benchmarks the store under a real Kubernetes. Workers create, update, list and delete objects while one client
+//! watches them, the API server compacts, and the store's leader is killed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use crate::{
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Versions that are tried, one after the other.
+    /// Versions to run, in order.
     pub kubernetes: Vec<Kubernetes>,
     pub objects: usize,
     pub workers: usize,
@@ -40,37 +40,38 @@ const UNHARMED: &str = "nobody panics with it";
 /// How many ranges a member has streamed since it started.
 const STREAMS: &str =
     r#"grpc_server_started_total{grpc_method="RangeStream",grpc_service="etcdserverpb.KV",grpc_type="server_stream"}"#;
-/// Objects of one page.
+/// Objects per page.
 const PAGE: u32 = 500;
-/// For a call that is made again and again while the store has no leader.
+/// How long to retry a call while the store has no leader.
 const INSIST: Duration = Duration::from_secs(60);
 
-/// What was seen with one kind of store.
+/// Results for one kind of store.
 #[derive(Debug)]
 struct Seen {
     kubernetes: Kubernetes,
     kind: Kind,
     took: Duration,
-    /// Of each write, from its first attempt on.
+    /// Latency of each write, including retries.
     writes: Vec<Duration>,
     cpu_s: f64,
     memory_mb: u64,
     checks: u64,
     /// Lists that the store streamed.
     streams: f64,
-    /// Failed attempts, by what was said.
+    /// Failed attempts, by error message.
     errors: BTreeMap<String, usize>,
 }
 
-/// What workers note together: how long writes took, and what was said of attempts that failed.
+/// Write latencies and error counts, shared by the workers.
 type Notes = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Both kinds under each version, one after the other, as JSON and as a page.
+/// Runs both stores under each version. Returns the results as JSON and Markdown.
 ///
 /// # Errors
-/// If an object is lost or comes back, a watcher misses a change, or the API server finds that its cache is not what the store has.
+/// Fails if an object is lost or reappears, a watcher misses a change, or the API server's cache differs from the
+/// store.
 pub async fn run(plan: &Plan) -> Result<(Value, String)> {
     let mut all = Vec::new();
     for version in &plan.kubernetes {
@@ -132,7 +133,7 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
     Ok(Seen { kubernetes: version, kind, took, writes, cpu_s, memory_mb, checks, streams, errors })
 }
 
-/// In the middle of it all. What processor time it had taken, in seconds.
+/// Kills and restarts the leader after `after` writes. Returns its CPU time in seconds.
 async fn kill_leader(store: &mut Cluster, notes: &Notes, after: usize) -> Result<f64> {
     let mut looks = tokio::time::interval(Duration::from_millis(50));
     while notes.lock().expect(UNHARMED).0.len() < after {
@@ -146,7 +147,7 @@ async fn kill_leader(store: &mut Cluster, notes: &Notes, after: usize) -> Result
     Ok(taken)
 }
 
-/// Each object is made and changed, and every second one deleted. Returns the names of the others.
+/// Creates and updates objects, and deletes every second one. Returns the remaining names.
 async fn work(maps: &Api<ConfigMap>, worker: usize, count: usize, notes: &Notes) -> Result<Vec<String>> {
     let mut left = Vec::new();
     for number in 0..count {
@@ -170,7 +171,7 @@ async fn work(maps: &Api<ConfigMap>, worker: usize, count: usize, notes: &Notes)
     Ok(left)
 }
 
-/// Writes until it is answered. After an attempt that failed it may be done already.
+/// Retries a write until it succeeds. A failed attempt may already have taken effect.
 async fn insist(notes: &Notes, write: impl AsyncFn() -> kube::Result<()>) -> Result<()> {
     let (began, mut has_failed) = (Instant::now(), false);
     let mut attempts = tokio::time::interval(Duration::from_millis(50));
@@ -190,7 +191,7 @@ async fn insist(notes: &Notes, write: impl AsyncFn() -> kube::Result<()>) -> Res
     Ok(())
 }
 
-/// All objects, in pages: names and versions. A page may fail while the store has no leader.
+/// Lists the names and versions of all objects. A page may fail while the store has no leader.
 async fn list(maps: &Api<ConfigMap>) -> Result<BTreeMap<String, String>> {
     let (mut all, mut asked) = (BTreeMap::new(), ListParams::default().limit(PAGE));
     loop {
@@ -203,7 +204,7 @@ async fn list(maps: &Api<ConfigMap>) -> Result<BTreeMap<String, String>> {
     }
 }
 
-/// Keeps what a watcher is told. It must never be sent away: the API server has all that came since.
+/// Applies watch events to `mirror`. The watch must never fail: the API server has the full history.
 async fn watch(maps: Api<ConfigMap>, mut from: String, mirror: Mirror) -> Result<()> {
     loop {
         let mut events = std::pin::pin!(maps.watch(&WatchParams::default().timeout(290), &from).await?);
@@ -225,7 +226,7 @@ async fn watch(maps: Api<ConfigMap>, mut from: String, mirror: Mirror) -> Result
     }
 }
 
-/// The API server has compacted the store, or nothing was shown of that.
+/// Checks that the API server compacted the store during the run.
 async fn compacted(store: &Cluster) -> Result<()> {
     let mut client = client::Client::connect(&store.urls()[0]).await?;
     let asked = pb::RangeRequest { key: "/".into(), revision: 2, ..Default::default() };

@@ -1,7 +1,7 @@
-//! What clients feel of whatever may befall three members, beside what they should feel at most.
+//! Measures the client impact of faults in a three-member cluster, against target limits.
 //!
-//! A gap is the longest time without any acknowledged write, of [`WRITERS`] clients that write [`RATE`] times a second together and go to
-//! another member when one fails them. Timers are the defaults.
+//! A gap is the longest time without an acknowledged write. [`WRITERS`] clients write [`RATE`] times per second in
+//! total and fail over on errors. Timers are the defaults.
 
 use std::{
     fmt::Write as _,
@@ -40,24 +40,24 @@ const RATE: f64 = 1_000.0;
 const READERS: usize = 16;
 /// Acknowledged writes around each event.
 const STEADY: usize = 500;
-/// Seconds until a storm is at its height.
+/// Seconds until a storm peaks.
 const STORM_RISES: u32 = 5;
 const VALUE: usize = 1_024;
 
-/// How often, how long, how much.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Times that the leader is killed, that leadership is moved, and that a follower is killed.
+    /// Number of leader kills, of leadership transfers and of follower kills.
     pub times: usize,
-    /// Seconds of each stretch whose p99 is measured.
+    /// Seconds per p99 measurement.
     pub seconds: u32,
-    /// What all members hold when they are killed together.
+    /// State size when all members are killed together.
     pub state_mb: u64,
     /// `kills`, `ailments` or `storms`; all of them if absent.
     pub only: Option<String>,
 }
 
-/// An event, what is measured of it, and the most that it may be.
+/// An event, its measurement and the target limit.
 struct Row {
     event: &'static str,
     what: &'static str,
@@ -65,10 +65,10 @@ struct Row {
     most: f64,
 }
 
-/// Runs the plan; what it measured, as JSON.
+/// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
-/// If a member fails, or does not do what it is asked for.
+/// Fails if a member or a request fails.
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let rows = runtime.block_on(async {
@@ -126,16 +126,16 @@ async fn leaders_killed(plan: &Plan) -> Result<Vec<Row>> {
     ])
 }
 
-/// What readers came to.
+/// State shared by the readers.
 #[derive(Debug, Default)]
 struct Reads {
     stop: AtomicBool,
     done: AtomicU64,
-    /// Also at another member.
+    /// Reads that also failed on a second member.
     failed: AtomicU64,
 }
 
-/// Reads without a pause, linearizably; once more, at the next member, if one fails.
+/// Sends linearizable reads in a loop. Retries a failed read once, on the next member.
 async fn read(urls: Vec<String>, mut at: usize, reads: Arc<Reads>) -> Result<()> {
     let mut client = Client::connect(&urls[at % urls.len()]).await?;
     while !reads.stop.load(SeqCst) {
@@ -182,7 +182,7 @@ async fn term(url: &str) -> Result<u64> {
     Ok(Client::connect(url).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner().raft_term)
 }
 
-/// Of puts to all members but one, in ms.
+/// Returns the p99 of puts to all members except `ailing`, in ms.
 fn p99_without(cluster: &Cluster, ailing: usize, plan: &Plan) -> Result<f64> {
     let well = cluster.members.iter().enumerate().filter(|(n, _)| *n != ailing);
     let servers: Vec<_> = well.filter_map(|(_, member)| member.server.as_ref()).collect();
@@ -190,7 +190,7 @@ fn p99_without(cluster: &Cluster, ailing: usize, plan: &Plan) -> Result<f64> {
     Ok(measure(&Target { servers, endpoints }, OPEN, Some(RATE), plan.seconds)?.p99_ms)
 }
 
-/// Event, whether it befalls the leader, and the milliseconds of a sync; without them the member is deaf, though it is heard.
+/// Faults: name, whether it hits the leader, and sync delay in ms. With no delay, the member can send but not receive.
 const AILMENTS: [(&str, bool, Option<u64>); 4] = [
     ("a follower hears nobody", false, None),
     ("a follower's disk takes 100 ms for each sync", false, Some(100)),
@@ -204,7 +204,7 @@ async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
         let leader = cluster.leader().await?;
         let ailing = if leads { leader } else { (leader + 1) % 3 };
         let (member, observer) = (&cluster.members[ailing], cluster.members[(ailing + 1) % 3].url());
-        // To the leader and a follower, as afterwards.
+        // The baseline also targets the leader and one follower.
         let (quiet, before) = (p99_without(&cluster, (leader + 1) % 3, plan)?, term(&observer).await?);
         let server = member.server.as_ref().context("it runs")?;
         let disk = sync_ms.map(|ms| SlowDisk::of(server, Duration::from_millis(ms))).transpose()?;
@@ -238,7 +238,7 @@ async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Each against a leader of its own, with clients that behave on it too.
+/// Runs each storm against a new cluster's leader, alongside well-behaved clients.
 async fn storms(plan: &Plan) -> Result<Vec<Row>> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
@@ -292,7 +292,7 @@ async fn all_killed(plan: &Plan) -> Result<Row> {
     })
 }
 
-/// The table, for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let mut out = format!(

@@ -1,4 +1,4 @@
-//! Clients that go on while something happens to the members, and what they wrote before.
+//! Background load and initial data for benchmarks.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -17,19 +17,19 @@ use tokio::task::JoinSet;
 use super::{middle, one::PUT, sample::Load};
 use crate::{client::Client, process::peers};
 
-/// As in the other tables.
+/// The same load as in the other benchmarks.
 pub(super) const PEAK: Load = PUT;
 pub(super) const OPEN: Load = Load { clients: 256, ..PUT };
-/// How often a member is asked again.
+/// Retry interval.
 const LOOK: Duration = Duration::from_millis(50);
-/// What a member says whose state trails its log; as etcd does, under the code for errors that are not known.
+/// The error returned when apply lags the log. As in etcd, its code is `Unknown`.
 const TRAILS: &str = "etcdserver: too many requests";
-/// Requests under way while entries are written that nobody measures.
+/// Requests in flight while filling the store.
 const WRITERS: u64 = 256;
-/// Longer than anything that is measured here may take.
+/// A timeout longer than any measurement.
 pub(super) const PATIENCE: Duration = Duration::from_secs(600);
 
-/// So many puts as fast as they are answered. A member whose state trails its log says so, and is asked again.
+/// Sends `count` puts at full speed, retrying those rejected because apply lags.
 pub(super) async fn fill(urls: &[String], prefix: &str, count: u64, bytes: usize) -> Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
@@ -62,7 +62,7 @@ pub(super) async fn fill(urls: &[String], prefix: &str, count: u64, bytes: usize
     Ok(())
 }
 
-/// Not all the same, or compression would make the figures those of a smaller store.
+/// Returns pseudo-random bytes, so that compression does not shrink the store.
 pub(super) fn value(number: u64, bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5555;
     let next = || {
@@ -72,14 +72,14 @@ pub(super) fn value(number: u64, bytes: usize) -> Vec<u8> {
     std::iter::repeat_with(next).take(bytes).collect()
 }
 
-/// The load generator, until it is told to end.
+/// A load generator that runs until stopped.
 #[derive(Debug)]
 pub(super) struct Generator {
     child: Child,
 }
 
 impl Generator {
-    /// Of puts.
+    /// Starts a put load.
     pub(super) fn start(endpoints: &[String], rate: f64) -> Result<Self> {
         Self::of(OPEN, endpoints, rate)
     }
@@ -95,7 +95,7 @@ impl Generator {
     }
 
     pub(super) async fn warm(&self) {
-        // Its own warm-up, and what its connections take.
+        // Covers the warm-up and connection setup.
         let _ = tokio::time::timeout(Duration::from_millis(1_200), std::future::pending::<()>()).await;
     }
 
@@ -111,7 +111,7 @@ pub(super) fn median(rounds: &[Value], field: &str) -> f64 {
     middle(&mut rounds.iter().filter_map(|round| round[field].as_f64()).collect::<Vec<_>>())
 }
 
-/// What the rounds before left of old values goes, or the state would be larger each time.
+/// Compacts the history, so that the state does not grow with each round.
 pub(super) async fn forget(url: &str) -> Result<()> {
     let mut kv = Client::connect(url).await?.kv;
     let now = kv.range(pb::RangeRequest { key: "state".into(), ..Default::default() }).await?.into_inner();
@@ -120,7 +120,7 @@ pub(super) async fn forget(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// A stretch that is measured.
+/// Sleeps for one measurement period.
 pub(super) async fn lasting(seconds: u32) {
     tokio::time::sleep_until((Instant::now() + Duration::from_secs(seconds.into())).into()).await;
 }

@@ -1,10 +1,8 @@
-//! Whether clients feel a member that comes back from far behind.
+//! Measures client latency while a lagging member catches up.
 //!
-//! A follower is killed; many entries are written to the others; it is started again while puts arrive at a quarter of
-//! the cluster's peak. Their p99, from its start until it has caught up, is set against the p99 of the same puts while
-//! all is quiet. Both are measured in turn, several times, and the median of the ratios counts. In one case the log
-//! reaches back far enough ([`Case::Log`]), in the other it was cut and the follower gets the whole state
-//! ([`Case::Archive`]); what really happened is read off its metrics.
+//! A follower is killed, misses many entries, and restarts while puts arrive at a quarter of peak throughput. The
+//! result is the median ratio, over several rounds, of the p99 during catch-up to the baseline p99. The follower
+//! catches up from the log ([`Case::Log`]) or from a snapshot ([`Case::Archive`]); its metrics confirm which.
 
 use std::{
     fmt::Write as _,
@@ -26,23 +24,23 @@ use crate::{
     process::{Kind, metric},
 };
 
-/// A value that is written while the member is away: small, so that a million of them are entries rather than bytes.
+/// Size of a missed value. Small, so that the entry count dominates the cost.
 const SMALL: usize = 64;
-/// One of the state that an archive holds.
+/// Size of a value in the snapshot.
 const LARGE: usize = 1_024;
-/// How long its clients push a cluster to find out what its peak is.
+/// Duration of the peak throughput measurement.
 const PEAK_S: u32 = 20;
-/// Of a quiet stretch: no shorter than catching up, so that it sees as many flushes.
+/// Duration of the baseline. At least as long as catch-up, so that it includes as many flushes.
 const QUIET_S: u32 = 45;
-/// How often the follower is asked how far it is.
+/// Poll interval for the follower's progress.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// What is measured, and how often.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Entries that the follower misses.
     pub entries: u64,
-    /// Size of the state that an archive brings.
+    /// Size of the state in the snapshot.
     pub state_mb: u64,
     pub rounds: u32,
     pub cases: Vec<Case>,
@@ -65,14 +63,14 @@ impl Case {
 
     fn flags(self, plan: &Plan) -> Vec<String> {
         match self {
-            // As much as is missed, twice, whatever it takes.
+            // Retain twice the missed entries, regardless of size.
             Self::Log => {
                 vec![
                     format!("--snapshot-catchup-entries={}", 2 * plan.entries + 1_000),
                     "--log-keep-bytes=17179869184".to_owned(),
                 ]
             }
-            // Less than is missed, in files that are small enough to be cut.
+            // Retain fewer entries than are missed, in segments small enough to be deleted.
             Self::Archive => vec![
                 format!("--snapshot-catchup-entries={}", plan.entries / 20 + 1),
                 format!("--snapshot-count={}", plan.entries / 20 + 1),
@@ -82,10 +80,10 @@ impl Case {
     }
 }
 
-/// Runs the plan; what it measured, as JSON.
+/// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
-/// If a member fails, does not catch up, catches up the wrong way, or holds something else afterwards.
+/// Fails if a member fails, does not catch up, catches up the wrong way, or diverges.
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cases = Vec::new();
@@ -123,7 +121,7 @@ async fn one_round(plan: &Plan, case: Case, cluster: &mut Cluster, rate: f64) ->
     let leader = cluster.leader().await?;
     let victim = (0..cluster.members.len()).find(|n| *n != leader).context("a follower")?;
     let quiet = measure(&all(cluster), OPEN, Some(rate), QUIET_S)?;
-    // Not before: dropping it is no quiet.
+    // Compacting earlier would disturb the baseline.
     forget(&cluster.members[leader].url()).await?;
     let had = raft_index(&cluster.members[leader].url()).await?;
     cluster.kill(victim)?;
@@ -131,7 +129,7 @@ async fn one_round(plan: &Plan, case: Case, cluster: &mut Cluster, rate: f64) ->
 
     let survivors = cluster.urls();
     let generator = Generator::start(&survivors, rate)?;
-    // What it does when nothing catches up is known; what its start costs is not measured.
+    // Exclude the generator's start-up from the measurement.
     generator.warm().await;
     let began = Instant::now();
     let behind = raft_index(&survivors[0]).await? - had;
@@ -168,9 +166,9 @@ async fn raft_index(url: &str) -> Result<u64> {
     Ok(status(url).await?.raft_index)
 }
 
-/// Until the member has nothing more to apply of what it missed, as it says itself and as the others say.
+/// Waits until the member's applied index is close to the cluster's Raft index.
 async fn caught_up(url: &str, survivors: &[String]) -> Result<()> {
-    /// What a quarter of the peak writes in about a tenth of a second.
+    /// About 100 ms of writes at a quarter of peak throughput.
     const NEAR: u64 = 1_000;
     let until = Instant::now() + PATIENCE;
     let mut looks = tokio::time::interval(LOOK);
@@ -186,7 +184,7 @@ async fn caught_up(url: &str, survivors: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The table, for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let mut out = format!(

@@ -1,16 +1,14 @@
-//! What clients feel of what an operator does on purpose: a leader that is moved, a member that comes with everything to
-//! copy, a backup.
+//! Measures client latency during leadership transfer, member addition and backup.
 //!
-//! *Moves.* 64 clients write as fast as they are answered, to all three members, while leadership goes round. A gap is the
-//! longest time without any acknowledged write, from before the move to some writes after it.
+//! *Transfers.* 64 clients write to all three members at full speed while leadership rotates. A gap is the longest time
+//! without an acknowledged write around a transfer.
 //!
-//! *A newcomer, a backup.* Three members hold a state; puts arrive at a quarter of their peak, or as a tenth of 1,000 requests a
-//! second. Their p99, while a learner gets the whole state and is promoted, or while a backup is taken from a follower, is set
-//! against the p99 of the same puts while all is quiet. Both are measured in turn, several times, and the median of the ratios
-//! counts.
+//! *New member, backup.* Puts arrive at a quarter of peak throughput, or as a tenth of 1,000 requests per second.
+//! Meanwhile a learner receives a snapshot and is promoted, or a follower is backed up. The result is the median ratio,
+//! over several rounds, of that p99 to the baseline p99.
 //!
-//! A newcomer that shares cores and disk with the three takes from them what one on another machine would not. So it is
-//! measured *apart* too, as near to a machine of its own as one machine allows: its folder is in memory, and it runs last.
+//! A new member on the same machine competes for cores and disk. The *apart* case approximates a separate machine: the
+//! data directory is in memory, and the process has the lowest priority.
 
 use std::{
     fmt::Write as _,
@@ -37,20 +35,20 @@ use crate::{
 };
 
 pub const CASES: [&str; 7] = ["move", "newcomer", "apart", "backup", "snapshot", "mirror", "compaction"];
-/// Who writes while leadership moves.
+/// Clients that write during leadership transfers.
 const WRITERS: usize = 64;
-/// Acknowledged writes between two moves: the gap of one must not be that of the next.
+/// Acknowledged writes between transfers, to keep their gaps separate.
 const BETWEEN: usize = 2_000;
-/// One value of the state that is copied.
+/// Size of a value in the copied state.
 const VALUE: usize = 1_024;
 /// Puts and linearizable gets a second of the mixed load.
 const MIXED: (f64, f64) = (100.0, 900.0);
-/// Seconds in which the peak is found.
+/// Duration of the peak throughput measurement.
 const PEAK_SECONDS: u32 = 10;
-/// How often a newcomer's promotion is tried. Each try connects to all members: every 50 ms that took a tenth of a core.
+/// Interval between promotion attempts. Each connects to all members, so 50 ms would cost a tenth of a core.
 const TRY: Duration = Duration::from_millis(500);
 
-/// What is measured, and how often.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub kind: Kind,
@@ -58,9 +56,9 @@ pub struct Plan {
     pub state_mb: u64,
     /// Nine gets to a put, 1,000 a second, instead of puts at a quarter of the peak.
     pub mixed: bool,
-    /// Seconds of a quiet stretch: as long as a copy takes, so that both see as many flushes, and as many moods of the disk.
+    /// Duration of the baseline. As long as a copy, so that both include similar flushes and disk noise.
     pub seconds: u32,
-    /// Where backups go, and the folders of members that stand in for another machine.
+    /// Directory for backups, and for the data of members that emulate another machine.
     pub backup_to: PathBuf,
     pub rounds: u32,
     /// Some of the [`CASES`]; all of them if empty.
@@ -74,10 +72,10 @@ impl Plan {
     }
 }
 
-/// Runs the plan; what it measured, as JSON.
+/// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
-/// If a member fails, or does not do what it is asked for.
+/// Fails if a member or a request fails.
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let chosen = |name: &str| plan.only.is_empty() || plan.only.iter().any(|only| name == only);
@@ -134,7 +132,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };
-    // The history of the filling goes while nothing is measured.
+    // Compact the fill's history before measuring.
     forget(&cluster.urls()[0]).await?;
     measure(&all(&cluster), OPEN, Some(rate), PEAK_SECONDS)?;
     let mut cases = Vec::new();
@@ -197,13 +195,13 @@ fn all(cluster: &Growing) -> Target<'_> {
     Target { servers, endpoints: cluster.urls() }
 }
 
-/// What a server runs under that stands in for another machine.
+/// Command prefix for a server that emulates another machine.
 fn last_in_line() -> Vec<String> {
     vec!["nice".into(), "-19".into()]
 }
 
-/// Seconds from the operator's first word until the newcomer votes and serves. `apart`: its folder, if it stands in for another
-/// machine.
+/// Adds a member and returns the seconds until it votes and serves. `apart` is its data directory if it emulates
+/// another machine.
 pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<f64> {
     let began = Instant::now();
     let leader = cluster.leader().await?;
@@ -225,7 +223,7 @@ pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<
             Err(status) => ensure!(began.elapsed() < PATIENCE, "it is not promoted: {status}"),
         }
     }
-    // It serves when it has applied what was written meanwhile, and its promotion.
+    // The member serves once it has applied the backlog and its promotion.
     while cluster.client(n).await?.kv.range(pb::RangeRequest { key: "-".into(), ..Default::default() }).await.is_err() {
         ensure!(began.elapsed() < PATIENCE, "it does not serve");
         tries.tick().await;
@@ -238,7 +236,7 @@ pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<
     Ok(took)
 }
 
-/// The newcomer goes again, for the next one.
+/// Removes the newest member.
 pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
     let n = cluster.members.len() - 1;
     let id = cluster.id(0, &cluster.members[n].name).await?;
@@ -249,7 +247,7 @@ pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
     Ok(())
 }
 
-/// Seconds of one of the [`CASES`]. `to`: for what belongs on another machine.
+/// Runs one of the [`CASES`] and returns its duration in seconds. `to` receives data meant for another machine.
 async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
     let follower = cluster.members[(cluster.leader().await? + 1) % 3].client.to_string();
     let mut command = Command::new(conclavectl()?);
@@ -287,7 +285,7 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Resu
     Ok(took)
 }
 
-/// The table, for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let text = |field: &str| result[field].as_str().unwrap_or_default().to_owned();

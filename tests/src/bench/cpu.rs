@@ -1,21 +1,21 @@
-//! What the scheduler has counted.
+//! Reads CPU time from `/proc`.
 
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
 
-/// CPU time of this thread so far, in microseconds.
+/// Returns this thread's CPU time in microseconds.
 ///
 /// # Errors
-/// If `/proc` does not say.
+/// Fails if `/proc` cannot be read.
 pub fn thread_us() -> Result<f64> {
     read(Path::new("/proc/thread-self/schedstat"))
 }
 
-/// CPU time of all threads that live, in microseconds.
+/// Returns the CPU time of all live threads in microseconds.
 ///
 /// # Errors
-/// If `/proc` does not say.
+/// Fails if `/proc` cannot be read.
 pub fn process_us() -> Result<f64> {
     let tasks = fs::read_dir("/proc/self/task")?;
     tasks.map(|task| read(&task?.path().join("schedstat"))).sum()
@@ -26,10 +26,10 @@ pub fn process_us() -> Result<f64> {
 /// # Errors
 /// If there is no such process.
 pub fn seconds_of(pid: u32) -> Result<f64> {
-    /// Ticks a second, for programs on any Linux.
+    /// Ticks per second in Linux's user-space interface.
     const USER_HZ: f64 = 100.0;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Behind the name, which may hold anything: eleven figures, then the times of user and system.
+    // The name may contain any character. Eleven fields follow it, then user and system time.
     let (_, fields) = stat.rsplit_once(')').context("a name in brackets")?;
     let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
     Ok(ticks / USER_HZ)
@@ -38,7 +38,7 @@ pub fn seconds_of(pid: u32) -> Result<f64> {
 /// Time of all cores so far, in ticks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticks {
-    /// What a hypervisor gave to others although this machine had work.
+    /// Time stolen by the hypervisor.
     stolen: f64,
     all: f64,
 }
@@ -50,7 +50,7 @@ impl Ticks {
         Ok(Self { stolen: *ticks.get(7).context("no stolen time")?, all: ticks.iter().sum() })
     }
 
-    /// The part of the cores' time that was stolen since then.
+    /// Returns the fraction of CPU time stolen since this sample.
     pub(super) fn stolen_since(self) -> Result<f64> {
         let now = Self::now()?;
         Ok((now.stolen - self.stolen) / (now.all - self.all))

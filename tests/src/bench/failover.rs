@@ -1,4 +1,4 @@
-//! What clients feel of a leader that dies, and how soon it is one of three again.
+//! Measures the write gap after a leader is killed, and the time it takes to rejoin.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,19 +17,19 @@ use crate::{
     cluster::{Cluster, eventually},
 };
 
-/// Probes begin at this interval, whatever became of the ones before: the precision of a gap.
+/// Interval between probes (open loop), and so the precision of a gap.
 const EVERY: Duration = Duration::from_millis(5);
-/// Longer than any election; a probe that was lost with the leader counts for nothing.
+/// Probe timeout, longer than any election. Lost probes are ignored.
 const LOST: Duration = Duration::from_secs(10);
-/// Acknowledgements before the kill, and after the first one behind it.
+/// Acknowledgements to wait for before and after the kill.
 const STEADY: usize = 200;
-/// Writes a second while a member is away: both sides' members have missed the same when they come back, and neither is at its limit.
+/// Writes per second while a member is down. Fixed, so that both stores miss the same amount and neither is saturated.
 pub(super) const AWAY_RATE: f64 = 2_000.0;
 
 /// When each acknowledged probe began and ended.
 type Acks = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-/// Milliseconds without an acknowledged write, when the leader is killed; and until it has caught up, from its start on.
+/// Kills and restarts the leader. Returns the write gap and the catch-up time, in ms.
 pub(super) async fn measure_one(cluster: &mut Cluster, seconds: u32) -> Result<(f64, f64)> {
     let leader = cluster.leader().await?;
     let gap = gap(cluster, leader).await?;
@@ -78,7 +78,7 @@ async fn probe(survivors: Vec<Client>, acks: Acks) {
     }
 }
 
-/// Waits for so many acknowledgements of probes that began after a moment.
+/// Waits for `enough` acknowledged probes that started after `began`.
 async fn after(acks: &Acks, enough: usize, began: Option<Instant>) -> Result<()> {
     eventually("acknowledged probes", async || {
         let acks = acks.lock().expect("nobody panics with it");

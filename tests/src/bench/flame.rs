@@ -1,14 +1,14 @@
-//! Stacks as a flame graph: callers below, and each as wide as its share of the samples.
+//! Renders stack samples as a flame graph.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
 const WIDTH: f64 = 1_200.0;
 const LINE: usize = 15;
-/// What is narrower is left out: the picture is kept in the repository.
+/// Narrower frames are omitted, because the image is checked in.
 const NARROWEST: f64 = 8.0;
 const LETTER: f64 = 6.1;
 
-/// A function as one caller calls it.
+/// A node of the call tree.
 #[derive(Default)]
 pub(super) struct Flame<'a> {
     samples: usize,
@@ -37,14 +37,14 @@ impl<'a> Flame<'a> {
         )
     }
 
-    /// Draws what it calls; tells the first depth that is empty.
+    /// Draws the callees and returns the first empty depth.
     fn draw(&self, out: &mut String, mut x: f64, depth: usize, all: usize) -> usize {
         let (mut deepest, y) = (depth, depth * LINE);
         for (name, called) in &self.called {
             let share = called.samples as f64 / all as f64;
             let width = share * WIDTH;
             if width >= NARROWEST {
-                // The end of a path says most.
+                // Keep the end of the path, which is the most specific part.
                 let shown: String =
                     name.chars().skip(name.len().saturating_sub((width / LETTER) as usize - 1)).collect();
                 let [name, shown] = [name, shown.as_str()].map(|text| text.replace('&', "&amp;").replace('<', "&lt;"));

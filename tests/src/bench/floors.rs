@@ -1,4 +1,4 @@
-//! The least that the parts of a put can take on this machine, each with nothing of Conclave around it.
+//! Measures lower bounds for the stages of a put, without Conclave.
 
 use std::{fs::File, os::unix::fs::FileExt, time::Instant};
 
@@ -7,8 +7,8 @@ use rocksdb::{DB, Options, WriteBatch, WriteOptions};
 
 use super::{background::value, cpu, middle};
 
-/// Writes of so many bytes, one behind the other into a file that has them already, each synced: the median milliseconds of one, and
-/// its CPU microseconds.
+/// Times sequential synced writes to a preallocated file. Returns the median latency in ms and the CPU microseconds per
+/// write.
 pub(super) fn fdatasync(bytes: usize) -> Result<(f64, f64)> {
     const WRITES: usize = 2_000;
     let folder = tempfile::tempdir()?;
@@ -27,8 +27,8 @@ pub(super) fn fdatasync(bytes: usize) -> Result<(f64, f64)> {
     Ok((middle(&mut times), (cpu::thread_us()? - before) / WRITES as f64))
 }
 
-/// CPU microseconds for each of these puts to RocksDB as it comes, without its log, a flush included: the value under one of 10,000
-/// keys, and under its revision together with the one that it replaces. `together`: in one batch.
+/// Returns the CPU microseconds per put in default RocksDB, without WAL and including a flush. A put stores the value
+/// under one of 10,000 keys, and the old and new values under its revision. `together` is the batch size.
 pub(super) fn rocksdb(bytes: usize, together: u64) -> Result<f64> {
     const PUTS: u64 = 500_000;
     let (folder, mut options, mut unlogged) = (tempfile::tempdir()?, Options::default(), WriteOptions::default());

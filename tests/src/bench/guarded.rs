@@ -1,4 +1,4 @@
-//! Servers that want to know who calls: the same for both kinds, with the same certificates and users.
+//! Starts etcd or Conclave with authentication, using the same certificates and users.
 
 use anyhow::Result;
 
@@ -9,17 +9,17 @@ use crate::{
     secured::{Ctl, Papers, secure},
 };
 
-/// What a server wants to see of whoever calls.
+/// The credentials that a server requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wants {
     Nothing,
-    /// TLS with certificates on both sides.
+    /// Mutual TLS.
     Certificate,
-    /// A token of a user who may have the keys of the load, and no others.
+    /// A token of a user with access to the benchmark's keys only.
     User,
 }
 
-/// A server, and the flags by which the load generator gets to it.
+/// A server, and the load generator's flags for connecting to it.
 pub(super) struct Guarded {
     pub(super) flags: Vec<String>,
     _server: Server,
@@ -36,7 +36,7 @@ impl Wants {
     pub(super) fn start(self, kind: Kind, papers: &Papers) -> Result<Guarded> {
         if self == Self::Certificate {
             let server = secure(kind, papers.flags("", &papers.good, true))?;
-            // Behind the endpoint, which the generator has a flag of its own for.
+            // Skip the endpoint: the generator has its own flag for it.
             let shown = Ctl::new(server.client, papers, Some(&papers.good)).flags.split_off(1);
             let endpoint = format!("https://{}", server.client);
             return Guarded::new(server, endpoint, shown);

@@ -1,7 +1,7 @@
-//! Many leases that run out at once: how soon all of them are gone, and whether puts feel it.
+//! Measures the duration of a mass lease expiry and its impact on put latency.
 //!
-//! Leases are granted with a key each, and the member is restarted, so that all deadlines are the same. Puts come at a fixed rate
-//! before and while they run out. Latencies are counted from when a put was *due*, so that a stall is counted in full.
+//! Each lease has one key. The member is restarted so that all deadlines are equal. Puts arrive at a fixed rate before
+//! and during expiry. Latency is measured from a put's *scheduled* time, so that stalls count in full.
 
 use std::{
     fmt::Write as _,
@@ -23,13 +23,13 @@ use crate::{
     process::{Kind, Options, Server, free_ports},
 };
 
-/// What is measured, and how often.
+/// Benchmark parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub leases: i64,
-    /// Seconds that each lives.
+    /// Lease TTL in seconds.
     pub ttl: i64,
-    /// Whether the keys lie in another order than their leases, so that those which end together are no neighbours.
+    /// Whether to shuffle keys, so that keys that expire together are not adjacent.
     pub scattered: bool,
     /// Puts a second.
     pub rate: u64,
@@ -47,19 +47,19 @@ impl Plan {
     }
 }
 
-/// Requests under way while granting.
+/// Requests in flight while granting.
 const LOADERS: i64 = 128;
-/// A quiet stretch long enough for a 99th percentile of a few thousand puts.
+/// Duration of the baseline, long enough for a p99 over a few thousand puts.
 const QUIET: Duration = Duration::from_secs(10);
-/// A member makes room for the end of many leases within this time before it. What that costs is shown too.
+/// A member flushes its memtables within this time before a mass expiry. That cost is also reported.
 const BEFORE: Duration = Duration::from_secs(3);
-/// For which the end of a lease is awaited.
+/// Timeout for a lease to expire.
 const LONGEST: Duration = Duration::from_secs(1_800);
 
-/// Runs the plan; what it measured, as JSON. Conclave is the first of `servers`.
+/// Runs the plan and returns the results as JSON. Conclave is first in `servers`.
 ///
 /// # Errors
-/// If a member fails, or granting takes half as long as the leases live.
+/// Fails if a member fails, or granting takes half the TTL.
 pub async fn run(plan: &Plan) -> Result<Value> {
     let mut servers = Vec::new();
     for (kind, times) in [(Kind::Conclave, plan.rounds), (Kind::Etcd, plan.etcd_rounds)] {
@@ -79,7 +79,7 @@ pub async fn run(plan: &Plan) -> Result<Value> {
     )
 }
 
-/// The table, for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());
@@ -126,7 +126,7 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
     grant(&Client::connect(&server.url()).await?, plan).await?;
     let granting = began.elapsed();
     server.stop()?;
-    // A lease that was noted as half gone would end before the others.
+    // A lease checkpointed at half its TTL would expire before the others.
     let lived = began.elapsed();
     ensure!(lived.as_secs() < plan.ttl.unsigned_abs() / 2, "granting and stopping took {lived:?}: give a longer --ttl");
     let server = Server::start(kind, &options)?;
@@ -138,7 +138,7 @@ async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
 
 async fn measure(client: &Client, kind: Kind, plan: &Plan, granting: Duration) -> Result<Value> {
     let puts = Puts::start(client, kind, plan.rate);
-    // The first stretch is that of a member that has just started, whose caches are cold.
+    // Skip the first period, while the caches are cold.
     let calm = Instant::now() + QUIET;
     tokio::time::sleep_until(calm.into()).await;
     let ticks = Ticks::now()?;
@@ -187,9 +187,9 @@ async fn grant(client: &Client, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Whether the lease is there.
+/// Returns whether the lease's key exists.
 async fn is_there(client: &Client, plan: &Plan, id: i64) -> Result<bool> {
-    // The member is alone; and etcd would answer a linearizable read when it has applied all that waits.
+    // There is only one member, and etcd would delay a linearizable read until its backlog is applied.
     let request = pb::RangeRequest { key: plan.key(id).into(), serializable: true, ..Default::default() };
     Ok(client.kv.clone().range(request).await?.into_inner().count > 0)
 }
@@ -200,18 +200,18 @@ async fn left(client: &Client) -> Result<i64> {
     Ok(client.kv.clone().range(range).await?.into_inner().count)
 }
 
-/// Since when all are gone, if they are. They run out at the same moment and go in the order of their ids, so it is enough to look for
-/// one: to count those that are left is work for the server that would be measured with the rest.
+/// Returns the current time if all leases are gone. They expire in ID order, so polling the last one is enough.
+/// Counting would add load to the measurement.
 async fn all_gone(client: &Client, plan: &Plan) -> Result<Option<Instant>> {
     if is_there(client, plan, plan.leases).await? {
         return Ok(None);
     }
-    // The count only confirms it, and steps over all that was deleted: puts that wait for that do not wait for leases.
+    // Exclude the confirming count: it scans all deleted keys and can itself delay puts.
     let gone = Instant::now();
     Ok((left(client).await? == 0).then_some(gone))
 }
 
-/// Looks again and again until it is there.
+/// Polls `look` until it returns a time.
 async fn seen(look: impl AsyncFn() -> Result<Option<Instant>>) -> Result<Instant> {
     let (until, mut looks) = (Instant::now() + LONGEST, tokio::time::interval(Duration::from_millis(20)));
     while looks.tick().await.into_std() < until {
@@ -222,7 +222,7 @@ async fn seen(look: impl AsyncFn() -> Result<Option<Instant>>) -> Result<Instant
     bail!("leases are still there after {LONGEST:?}")
 }
 
-/// When each put was due, how long after that it was answered, and whether by an error: etcd refuses writes when it applies too far behind.
+/// Each put's scheduled time, latency and whether it failed. etcd rejects writes when apply lags too far.
 #[derive(Debug, Default)]
 struct Latencies(Vec<(Instant, Duration, bool)>);
 
@@ -253,7 +253,7 @@ struct Puts {
 }
 
 impl Puts {
-    /// One when each is due, however many are under way. Only etcd may fail one.
+    /// Starts an open-loop put load. Failures are tolerated only from etcd.
     fn start(client: &Client, kind: Kind, rate: u64) -> Self {
         let (stop, seen) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Latencies>>::default());
         let (stopping, noting, client) = (Arc::clone(&stop), Arc::clone(&seen), client.clone());

@@ -1,4 +1,4 @@
-//! Locks: how fast one goes from hand to hand, against etcd's client library on etcd, and how soon the next has it when its holder is killed.
+//! Measures lock throughput, compared with etcd and its client library, and failover time after a holder is killed.
 
 use std::{
     sync::{
@@ -22,23 +22,23 @@ use crate::{
     process::{Kind, Options, Server},
 };
 
-/// What is measured.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub contenders: Vec<u32>,
     pub seconds: u32,
     pub rounds: u32,
     pub kills: u32,
-    /// Who wait in one line, few and many.
+    /// A short and a long wait queue length.
     pub waiters: [u32; 2],
 }
 
 const LOCK: &str = "bench";
 
-/// Runs the plan; what it measured, as JSON.
+/// Runs the plan and returns the results as JSON.
 ///
 /// # Errors
-/// If a server or a client fails.
+/// Fails if a server or a client fails.
 pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let etcd = Server::start(Kind::Etcd, &Options::default())?;
@@ -75,7 +75,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     }))
 }
 
-/// Holds a second, of contenders with a session and a connection each.
+/// Returns acquisitions per second. Each contender has its own session and connection.
 async fn turns(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
     let (stop, held) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
     let mut tasks = JoinSet::new();
@@ -104,7 +104,7 @@ async fn turns(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
     Ok(per_s)
 }
 
-/// Processor time of the server for each hand-over, while so many wait in one line.
+/// Returns the server's CPU microseconds per lock handoff with `waiters` queued.
 async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
     const HAND_OVERS: u32 = 1_000;
     let session = Session::begin(&Reach::new([server.url()]).connect().await?, SessionOptions::default()).await?;
@@ -114,7 +114,7 @@ async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
     for _ in 0..waiters {
         let (mutex, stop, held) = (session.mutex("crowd"), Arc::clone(&stop), Arc::clone(&held));
         tasks.spawn(async move {
-            // Who had it stands at the end of the line again, so that it stays as long.
+            // Each holder queues again, which keeps the queue length constant.
             while !stop.load(Relaxed) {
                 drop(mutex.lock().await?);
                 held.fetch_add(1, Relaxed);
@@ -138,7 +138,7 @@ async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
     Ok(spent * 1e6 / handed as f64)
 }
 
-/// Until so many stand in the line.
+/// Waits until the queue has `wanted` entries.
 async fn waiting(server: &Server, wanted: u32) -> Result<()> {
     let kv = crate::client::Client::connect(&server.url()).await?.kv;
     crate::cluster::eventually("a line", async || {
@@ -188,7 +188,7 @@ async fn waiting_for(url: &str, wanted: i64) -> Result<()> {
     .await
 }
 
-/// The table for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let number = |value: &Value| value.as_f64().map_or_else(|| "-".to_owned(), |number| format!("{number:.0}"));

@@ -1,4 +1,4 @@
-//! One member of each kind that grows to a million keys, and to ten million.
+//! Benchmarks single members with one million and ten million keys.
 
 use std::{
     fs,
@@ -60,7 +60,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     Ok(page)
 }
 
-/// Seconds.
+/// Kills and restarts the server. Returns the seconds until it serves a read.
 async fn restart(server: &mut Server, options: &Options) -> Result<f64> {
     server.kill()?;
     let began = Instant::now();
@@ -79,7 +79,7 @@ async fn restart(server: &mut Server, options: &Options) -> Result<f64> {
     tokio::time::timeout(PATIENCE, answered).await.with_context(|| server.log())
 }
 
-/// Bytes that the files below a folder take. One that goes meanwhile takes none.
+/// Returns a directory's disk usage in bytes, ignoring files deleted during the scan.
 fn on_disk(folder: &Path) -> Result<u64> {
     let of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => on_disk(&entry.path()),

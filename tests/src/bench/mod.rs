@@ -1,17 +1,15 @@
-//! Conclave and etcd side by side, under the same load by the same generator, interleaved.
+//! Benchmarks Conclave against etcd with the same load generator.
 //!
-//! Both sides run all the time; each load is measured A B B A, so that what the machine does meanwhile meets both
-//! alike, and the median is reported. CPU is what the kernel charged the servers' processes between the start and the end
-//! of a measurement, divided by the operations that were answered in it.
+//! Both servers run throughout. Each load is measured in A B B A order, so that machine noise affects both equally, and
+//! the median is reported. CPU cost is the server processes' CPU time divided by the completed operations.
 //!
-//! Four of them are a [`Page`] of samples, of which [`report`] makes tables and pictures. `one`: one member against one, also with TLS
-//! and users (`guarded`). `three`: three against three, with what a dead leader costs its clients (`failover`). `many`: with millions
-//! of keys. `others`: against ZooKeeper and Consul. [`profile`] says where Conclave's time goes, beside the least that it could take.
+//! Four benchmarks produce a [`Page`] of samples, which [`report`] renders: `one` (single members; `guarded` adds TLS
+//! and users), `three` (three members, with `failover`), `many` (millions of keys) and `others` (ZooKeeper and Consul).
+//! [`profile`] breaks down CPU time and compares it with lower bounds.
 //!
-//! [`catch_up`]: what they feel of a member that comes
-//! back from far behind. [`changes`]: what they feel of what an operator does. Both have clients that go on meanwhile
-//! ([`background`]). [`availability`]: what they feel of what befalls members. [`apiserver`]: what a real API server feels of its
-//! store. [`locks`]: how they go from hand to hand. [`size`]: what a member takes as it grows.
+//! [`catch_up`] and [`changes`] measure the latency of a [`background`] load during catch-up and administrative
+//! operations. [`availability`] covers faults, [`apiserver`] a real API server, [`locks`] lock handoffs, and [`size`]
+//! resource use as the store grows.
 
 pub mod apiserver;
 pub mod availability;
@@ -46,7 +44,7 @@ pub use page::Page;
 
 use crate::process::root;
 
-/// By the name of their files.
+/// The benchmark pages, by file name.
 pub const PAGES: [(&str, Measure); 4] =
     [("one-member", one::run), ("three-members", three::run), ("many-keys", many::run), ("others", others::run)];
 
@@ -55,17 +53,17 @@ type Measure = fn(&Plan) -> Result<Page>;
 /// A quota that no load here reaches.
 const ROOMY: &str = "--quota-backend-bytes=17179869184";
 
-/// Servers are built in the profile of the program that measures them, unless one is given.
+/// Checks the build profile. Servers are built with this program's profile unless `CONCLAVE_BIN` is set.
 ///
 /// # Errors
-/// If what would be measured is a debug build.
+/// Fails if a debug build would be measured.
 pub fn must_be_measurable() -> Result<()> {
     let measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
     ensure!(measurable, "build with --release: a debug build measures nothing");
     Ok(())
 }
 
-/// How long and how often.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seconds: u32,
@@ -88,30 +86,30 @@ fn machine() -> String {
     format!("{cores} cores, {}", model.trim_start_matches([' ', '\t', ':']))
 }
 
-/// The smallest value that so much of the values does not pass.
+/// Returns the nearest-rank quantile `part`.
 fn rank(values: &mut [f64], part: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     let place = (values.len() as f64 * part).ceil() as usize;
     values.get(place.max(1) - 1).copied().unwrap_or(f64::NAN)
 }
 
-/// The median. The values are left in their order.
+/// Sorts the values and returns their median.
 fn middle(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     let Some(last) = values.len().checked_sub(1) else { return f64::NAN };
     f64::midpoint(values[last / 2], values[values.len() / 2])
 }
 
-/// That this tree stands at.
+/// Returns the short hash of `HEAD`.
 pub(crate) fn commit() -> String {
     let output = Command::new("git").current_dir(root()).args(["rev-parse", "--short", "HEAD"]).output();
     output.map_or_else(|_| String::new(), |o| String::from_utf8_lossy(&o.stdout).trim().to_owned())
 }
 
-/// Writes JSON and table into a folder.
+/// Writes the JSON and Markdown results.
 ///
 /// # Errors
-/// If the folder cannot be written.
+/// Fails if the directory cannot be written.
 pub fn write(result: &Value, table: &str, folder: &Path, name: &str) -> Result<()> {
     fs::create_dir_all(folder)?;
     fs::write(folder.join(format!("{name}.json")), serde_json::to_string_pretty(result)? + "\n")?;

@@ -1,4 +1,4 @@
-//! One member of each kind side by side, interleaved.
+//! Compares single members of Conclave and etcd.
 
 use anyhow::Result;
 
@@ -46,7 +46,7 @@ const LARGE_PUTS: &[Row] = &[
     ("put 4 KiB, 64 clients", load("put", 64, 1_000, 4 << 10), None, &[]),
     ("put 4 KiB, 1,000 clients", load("put", 1_000, 1_000, 4 << 10), None, &[]),
 ];
-/// A thousand of them are more than may be under way (64 MiB): some would be refused.
+/// No 1,000-client row: it would exceed the 64 MiB limit on in-flight writes.
 const HUGE_PUTS: &[Row] = &[
     ("put 100 KiB, 1 client", load("put", 1, 1_000, 100 << 10), None, &[]),
     ("put 100 KiB, 64 clients", load("put", 64, 1_000, 100 << 10), None, &[]),
@@ -91,7 +91,7 @@ const NOISE: &[Row] = &[
     ("noise: get, 64 clients, Conclave on both sides", GET, None, &[]),
 ];
 
-/// Each has fresh servers: who the second one is, and what both want to see.
+/// Rows, the server to compare with, and the required credentials. Each group gets fresh servers.
 const GROUPS: [(&[Row], Kind, Wants); 12] = [
     (PUTS, Kind::Etcd, Wants::Nothing),
     (COMPACTED, Kind::Etcd, Wants::Nothing),

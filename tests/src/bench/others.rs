@@ -1,4 +1,4 @@
-//! One member against one ZooKeeper and one Consul, in what all three can do: to write and to read a key.
+//! Compares single-key reads and writes with ZooKeeper and Consul.
 
 use std::{
     fs,
@@ -20,16 +20,16 @@ use crate::{
     process::{Kind, Options, Server, free_ports, skip},
 };
 
-/// Where Debian's package has it.
+/// The path in Debian's package.
 const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
 const ROWS: [(&str, Load); 3] =
     [("put 256 B, 1 client", Load { clients: 1, ..PUT }), ("put 256 B, 64 clients", PUT), ("get, 64 clients", GET)];
-/// Seconds of each load that are not measured: Java compiles as it runs.
+/// Warm-up seconds per load, for Java's JIT compiler.
 const WARM: u32 = 5;
 const ABOUT: &str = "Each is called by its own protocol, and those cost the generator very different CPU: gRPC most, ZooKeeper's least. \
     ZooKeeper and Consul keep no history and hold all keys in memory.";
 
-/// A server of another kind.
+/// A ZooKeeper or Consul server.
 struct Other {
     child: Child,
     endpoint: String,
@@ -42,7 +42,7 @@ impl Drop for Other {
     }
 }
 
-/// None: it is not installed.
+/// Starts a server, or returns `None` if it is not installed.
 type Start = fn(&Path) -> Result<Option<Other>>;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {

@@ -1,4 +1,4 @@
-//! What was measured of two sides, sample by sample: the JSON from which [`report`](super::report) makes tables and pictures.
+//! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report).
 
 use std::{fs, path::Path, process::Command};
 
@@ -12,10 +12,10 @@ use crate::process::Kind;
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Page {
     pub(super) title: String,
-    /// What a reader has to know of its rows.
+    /// Explanatory notes for the rows.
     pub(super) about: String,
     pub(super) peer: String,
-    /// Of the peers.
+    /// Versions of the compared systems.
     pub(super) versions: Vec<String>,
     pub(super) commit: String,
     pub(super) machine: String,
@@ -24,7 +24,7 @@ pub struct Page {
     pub(super) figures: Vec<Figure>,
 }
 
-/// One load. Samples with the same place were taken one right after the other.
+/// One load. Samples with the same index were taken consecutively.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Row {
     pub name: String,
@@ -32,14 +32,14 @@ pub(super) struct Row {
     pub samples: [Vec<Sample>; 2],
 }
 
-/// What is no load, and of which less is better.
+/// A standalone measurement; lower is better.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Figure {
     pub name: String,
     pub values: [Vec<f64>; 2],
 }
 
-/// What the ratio of the two sides is to be.
+/// A target for the ratio of the two sides.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Goal {
@@ -65,7 +65,7 @@ impl Page {
     }
 
     /// # Errors
-    /// If a request failed: a server that refuses is quick, and its figures mean nothing.
+    /// Fails if any request failed, because fast rejections would distort the results.
     pub(super) fn row(&mut self, name: &str, goals: &[Goal], samples: [Vec<Sample>; 2]) -> Result<()> {
         let failed = samples.each_ref().map(|side| side.iter().map(|sample| sample.errors).sum::<f64>());
         ensure!(failed == [0.0; 2], "{name}: {failed:?} requests failed");
@@ -81,16 +81,16 @@ impl Page {
     }
 
     /// # Errors
-    /// If `NAME.json` is not in the folder, or is no page.
+    /// Fails if `NAME.json` is missing or invalid.
     pub fn read(folder: &Path, name: &str) -> Result<Self> {
         let path = folder.join(format!("{name}.json"));
         Ok(serde_json::from_slice(&fs::read(&path).with_context(|| path.display().to_string())?)?)
     }
 
-    /// Writes JSON, table and picture.
+    /// Writes the JSON, table and chart.
     ///
     /// # Errors
-    /// If the folder cannot be written.
+    /// Fails if the directory cannot be written.
     pub fn write(&self, folder: &Path, name: &str) -> Result<()> {
         fs::create_dir_all(folder)?;
         // A sample a line.
@@ -101,7 +101,7 @@ impl Page {
     }
 }
 
-/// A B B A, so many times: what the machine does meanwhile meets both sides alike.
+/// Measures in A B B A order, so that machine noise affects both sides equally.
 pub(super) fn in_turns<T>(rounds: u32, mut measure: impl FnMut(usize) -> Result<T>) -> Result<[Vec<T>; 2]> {
     let mut sides = [Vec::new(), Vec::new()];
     for side in (0..rounds).flat_map(|_| [0, 1, 1, 0]) {

@@ -1,6 +1,6 @@
-//! Where the CPU of a call goes, by `perf`, beside the least that it could take.
+//! Breaks down CPU time per request with `perf`, and compares it with lower bounds.
 //!
-//! To record stacks costs CPU itself. So each load runs twice: once for what it costs, and once for the shares of that.
+//! Recording stacks costs CPU, so each load runs twice: once for the total and once for the breakdown.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,7 @@ use crate::{
     process::{Kind, Options, Server},
 };
 
-/// Head of the column, name of the flame graph if there is to be one, members, load.
+/// Column header, optional flame graph name, member count and load.
 const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
     ("put, 1 client", None, 1, Load { clients: 1, ..PUT }),
     ("put, 64", Some("put"), 1, PUT),
@@ -36,7 +36,7 @@ const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
     ("list of 10,000", None, 1, load("list-all", 4, 10_000, 1_024)),
 ];
 
-/// Name, colour, and words by which its functions are known. A sample belongs to the innermost function that is known.
+/// Name, colour and function name patterns. A sample is attributed to its innermost matching function.
 const PARTS: [(&str, &str, &[&str]); 12] = [
     ("kernel: sleeping and waking", "#bbb", &["__schedule", "try_to_wake_up", "futex", "epoll_wait", "eventfd"]),
     ("kernel: sockets", "#9cf", &["tcp_", "sock_", "sys_sendto", "sys_recvfrom"]),
@@ -56,7 +56,7 @@ const PARTS: [(&str, &str, &[&str]); 12] = [
     ("handlers and runtime", "#ad9", &["conclave_server::", "tokio::"]),
 ];
 const UNKNOWN: &str = "not told";
-/// Around what is written anew in `performance.md`.
+/// Delimits the generated section of `performance.md`.
 const MARK: &str = "<!-- make profile -->\n";
 
 fn part(function: &str) -> Option<(&'static str, &'static str)> {
@@ -64,14 +64,14 @@ fn part(function: &str) -> Option<(&'static str, &'static str)> {
     found.map(|(name, colour, _)| (*name, *colour))
 }
 
-/// What `perf script` prints: for each sample its thread, then its functions, the innermost first.
+/// Returns `perf script` output: each sample's thread and functions, innermost first.
 fn record(target: &Target<'_>, load: Load, seconds: u32) -> Result<String> {
     let (file, pids) = (tempfile::tempdir()?, target.servers.iter().map(|server| server.pid().to_string()));
     let file = file.path().join("perf.data");
     let mut perf = Command::new("perf");
     perf.args(["record", "--quiet", "--event=cpu-clock", "--freq=999", "--call-graph=dwarf,32768", "--mmap-pages=32M"]);
     perf.args(["--no-buildid-cache", "--pid", &pids.collect::<Vec<_>>().join(",")]).arg("--output").arg(&file);
-    // It records for as long as this reads.
+    // `perf` records until the stdin of `cat` closes.
     let mut perf = perf.args(["--", "cat"]).stdin(Stdio::piped()).spawn().context("perf (Debian: linux-perf)")?;
     let measured = measure(target, load, None, seconds);
     ensure!(perf.wait()?.success(), "perf may not look into the kernel: be root, or lower kernel.perf_event_paranoid");
@@ -82,7 +82,7 @@ fn record(target: &Target<'_>, load: Load, seconds: u32) -> Result<String> {
     Ok(String::from_utf8_lossy(&script.stdout).into_owned())
 }
 
-/// The share of each part, and the picture.
+/// Returns each part's share and the flame graph.
 fn fold(script: &str) -> (BTreeMap<&'static str, f64>, Flame<'_>) {
     let (mut shares, mut flame) = (BTreeMap::new(), Flame::default());
     let samples: Vec<_> = script.split("\n\n").filter(|sample| !sample.trim().is_empty()).collect();
@@ -102,7 +102,7 @@ fn fold(script: &str) -> (BTreeMap<&'static str, f64>, Flame<'_>) {
     (shares, flame)
 }
 
-/// What would only make the picture higher.
+/// Returns whether a frame only adds noise to the flame graph.
 fn is_plumbing(function: &str) -> bool {
     ["std::", "core::", "<core::", "[unknown]", "start_thread", "__clone", "clone3"]
         .iter()
@@ -127,10 +127,11 @@ fn floors_of(echoes: &[Sample; 2], put: &Sample) -> Result<String> {
     ))
 }
 
-/// The tables. With `docs`, they go into `performance.md` there, and the flame graphs into `benchmarks`.
+/// Returns the profile tables. If `docs` is set, also writes them to `performance.md` and the flame graphs to
+/// `benchmarks`.
 ///
 /// # Errors
-/// If a member fails, or `perf` does.
+/// Fails if a member or `perf` fails.
 pub fn run(seconds: u32, docs: Option<&Path>) -> Result<String> {
     let mut columns = Vec::new();
     for (head, picture, members, load) in COLUMNS {

@@ -1,4 +1,4 @@
-//! The client library's queue, topic and assigner, the same code on Conclave and on etcd. Workers are processes, and are killed.
+//! Benchmarks the client's queue, topic and assigner on Conclave and etcd, while killing worker processes.
 
 use std::{
     fmt::Write,
@@ -25,7 +25,7 @@ const WORKERS: usize = 4;
 const BODY_BYTES: usize = 100;
 const SHARDS: usize = 64;
 const HAND_OVERS: usize = 10;
-/// With no job done for so long something is wrong.
+/// Timeout for progress.
 const STUCK: Duration = Duration::from_secs(120);
 
 async fn begin(url: &str) -> Result<(Client, Session)> {
@@ -34,16 +34,16 @@ async fn begin(url: &str) -> Result<(Client, Session)> {
     Ok((client, session))
 }
 
-/// One clock for all processes.
+/// Returns wall-clock time, which all processes share.
 fn now_us() -> u64 {
     std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
 }
 
-/// What a child does until it is killed: owns shards, or runs jobs in batches of this size. It prints when it begins which, and when it
-/// has ended them.
+/// Runs a worker until it is killed. It owns shards if `batch` is 0; otherwise it runs jobs and prints each batch's
+/// start and end.
 ///
 /// # Errors
-/// If its session or the server is gone.
+/// Fails if the session or the server is lost.
 pub async fn work(url: &str, batch: usize) -> Result<()> {
     let (client, session) = begin(url).await?;
     if batch == 0 {
@@ -66,7 +66,7 @@ pub async fn work(url: &str, batch: usize) -> Result<()> {
 
 struct Worker(Child, PathBuf);
 
-/// Job, token, from when, until when.
+/// Job, token, start time and end time.
 type Run = [u64; 4];
 
 impl Worker {
@@ -111,10 +111,10 @@ async fn produce(queue: &Queue, jobs: usize, batch: usize) -> Result<()> {
     Ok(())
 }
 
-/// Puts so many jobs while workers run them, of whom one is killed each half second.
+/// Enqueues jobs while workers run them, and kills a worker about twice per second.
 ///
 /// # Errors
-/// If a job was not run, or by two at once.
+/// Fails if a job never ran, or ran on two workers at once.
 pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
     let (server, folder) = (Server::start(kind, &Options::default())?, tempfile::tempdir()?);
     let options = QueueOptions { max_jobs: 10_000, max_attempts: 100, ..Default::default() };
@@ -156,7 +156,7 @@ pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
     }))
 }
 
-/// Milliseconds of the server's processor in each second: without workers, and with a hundred that wait.
+/// Returns the server's CPU ms per second with no workers and with 100 idle ones.
 async fn idle(server: &Server) -> Result<Value> {
     let (client, session) = begin(&server.url()).await?;
     let queue = Queue::declare(&client, "idle", QueueOptions::default()).await?;
@@ -198,7 +198,7 @@ async fn owns(member: &mut Member, shards: usize) -> Result<()> {
     Ok(())
 }
 
-/// From a join until the newcomer has half of the shards, and from the other's death until it has all.
+/// Times rebalancing: until a new member has half the shards, and until it has all after the other is killed.
 async fn hand_overs(server: &Server) -> Result<Value> {
     let (client, session) = begin(&server.url()).await?;
     let (assigner, mut joins, mut deaths) =
@@ -219,10 +219,10 @@ async fn hand_overs(server: &Server) -> Result<Value> {
     Ok(json!({ "join_ms": rank(&mut joins, 0.5), "death_ms": rank(&mut deaths, 0.5) }))
 }
 
-/// etcd gets a tenth of the jobs.
+/// Runs all benchmarks. etcd gets a tenth of the jobs.
 ///
 /// # Errors
-/// If a server or a client fails, or a promise is broken.
+/// Fails if a server or a client fails, or a guarantee is violated.
 pub async fn run(count: usize) -> Result<Value> {
     let mut result = json!({ "machine": machine(), "commit": commit() });
     for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {

@@ -1,4 +1,4 @@
-//! A [`Page`] for people: tables and a picture, made of its samples and of nothing else.
+//! Renders a [`Page`] as tables and a chart, using only its samples.
 
 use std::fmt::Write as _;
 
@@ -16,7 +16,7 @@ const P50: Field = |sample| sample.p50_ms;
 const P99: Field = |sample| sample.p99_ms;
 const WRITTEN: Field = |sample| sample.written_per_op;
 
-/// Of the ratios of samples that were taken one after the other.
+/// Statistics over the ratios of paired samples.
 #[derive(Debug, PartialEq)]
 struct Ratio {
     median: f64,
@@ -52,7 +52,7 @@ impl Row {
         pair(self.values(field))
     }
 
-    /// What a goal asks, what was measured, and whether that is enough.
+    /// Returns the goal's description, the measured ratio and whether the goal is met.
     fn judge(&self, goal: Goal) -> (String, Ratio, bool) {
         let (what, field, bound) = match goal {
             Goal::RateAtLeast(bound) => {
@@ -70,7 +70,7 @@ impl Row {
     }
 }
 
-/// Three digits, or all that stand before the point.
+/// Formats three digits, or the full integer part if that is longer.
 pub(super) fn digits(value: f64) -> String {
     let places = [100.0, 10.0].iter().take_while(|bound| value < **bound).count();
     if value > 0.0 { format!("{value:.places$}") } else { "–".to_owned() }
@@ -85,7 +85,7 @@ pub(super) fn progress(row: &Row) -> String {
     format!("{:<64} {:>18} ops/s ×{rate:<6.2} {:>16} CPU µs ×{cpu:.2}", row.name, row.pair(RATE), row.pair(CPU))
 }
 
-/// `name`: that of its files.
+/// Renders the page. `name` is the stem of its files.
 #[must_use]
 pub fn markdown(page: &Page, name: &str) -> String {
     let Page { title, about, peer, commit, machine, seconds, .. } = page;
@@ -126,7 +126,7 @@ pub fn markdown(page: &Page, name: &str) -> String {
     out
 }
 
-/// Two bars a load, on a scale of doublings: how many times as fast, and how many times as much work for the same CPU.
+/// Draws throughput and CPU efficiency ratios for each load, on a log2 scale.
 pub(super) fn picture(page: &Page) -> String {
     const LINE: usize = 26;
     const DOUBLINGS: std::ops::RangeInclusive<i32> = -3..=5;
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!([0.49, 0.5].map(|bound| row.judge(Goal::CpuAtMost(bound)).2), [false, true]);
     }
 
-    /// No figure there was written by hand.
+    /// Ensures that no published figure was edited manually.
     #[test]
     fn the_pages_are_what_their_samples_give() {
         let folder = root().join("docs/benchmarks");

@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::{Server, peak_memory_mb, peers};
 
-/// What the generator does (`tests/peers/loadgen`).
+/// A workload of `tests/peers/loadgen`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
-    /// Its name there.
+    /// The generator's name for the workload.
     pub load: &'static str,
     pub clients: u32,
     pub keys: u32,
-    /// Bytes of each.
+    /// Value size in bytes.
     pub value: u32,
 }
 
@@ -27,7 +27,7 @@ pub(super) const fn load(load: &'static str, clients: u32, keys: u32, value: u32
     Load { load, clients, keys, value }
 }
 
-/// What is measured: where the load goes, and the processes that are charged for it.
+/// The endpoints under load, and the processes whose CPU is measured.
 #[derive(Debug)]
 pub(super) struct Target<'a> {
     pub servers: Vec<&'a Server>,
@@ -39,7 +39,7 @@ impl<'a> Target<'a> {
         Self { servers: vec![server], endpoints: vec![server.url()] }
     }
 
-    /// The same as flags of the generator.
+    /// Returns the generator flags for this target.
     pub(super) fn flags(&self) -> Result<Vec<String>> {
         let pids: Vec<_> = self.servers.iter().map(|server| server.pid()).collect();
         aim(&self.endpoints, &pids, &self.servers[0].data_dir)
@@ -51,10 +51,10 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Flags that send a load to these endpoints, and charge these processes and the disk under this folder for it.
+/// Returns generator flags that load these endpoints and measure these processes and this directory's disk.
 ///
-/// The disk's own count is read: that of a process (`/proc/PID/io`) charges all of a large page, up to a megabyte, for the
-/// few bytes that are changed in it. The disk writes for others too, so it is an upper bound.
+/// Uses the device's write counter, because `/proc/PID/io` charges a full large page (up to 1 MB) for a small change.
+/// Other processes share the disk, so the result is an upper bound.
 pub(super) fn aim(endpoints: &[String], pids: &[u32], folder: &Path) -> Result<Vec<String>> {
     let device = fs::metadata(folder)?.dev();
     let stats: Vec<_> = pids.iter().map(|pid| format!("/proc/{pid}/stat")).collect();
@@ -65,7 +65,7 @@ pub(super) fn aim(endpoints: &[String], pids: &[u32], folder: &Path) -> Result<V
     ])
 }
 
-/// One measurement, as the generator tells it.
+/// One measurement reported by the generator.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Sample {
     pub ops_per_s: f64,
@@ -75,18 +75,18 @@ pub(super) struct Sample {
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub max_ms: f64,
-    /// Bytes; 0 where the data lies on no block device of its own.
+    /// Bytes; 0 if the data is not on a block device.
     #[serde(default)]
     pub written_per_op: f64,
     pub errors: f64,
 }
 
-/// One measurement; every server of the target is charged. With a rate, requests start when they are due.
+/// Takes one sample across all servers of the target. With `rate`, the load is open-loop.
 pub(super) fn measure(target: &Target<'_>, load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
     generate(&target.flags()?, load, rate, seconds)
 }
 
-/// The same, wherever these flags [`aim`].
+/// Takes one sample, with flags from [`aim`].
 pub(super) fn generate(flags: &[String], load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
     let mut command = Command::new(peers()?.join("loadgen"));
     command.args(flags).args(["-load", load.load, "-warmup", "500ms"]);

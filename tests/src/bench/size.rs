@@ -1,5 +1,4 @@
-//! One member that grows, and at each size: what it holds in memory, how soon it is back after a kill, and what a list, a
-//! compaction, a backup and a newcomer take.
+//! Measures memory, restart, list, compaction, backup and member addition at increasing store sizes.
 
 use std::{fmt::Write as _, ops::Range, time::Instant};
 
@@ -21,11 +20,11 @@ use crate::{
 
 const VALUE: usize = 1_024;
 const KEYS_A_GIB: u64 = 1 << 20;
-/// Puts of one transaction; and keys between two compactions, so that the disk need not hold all twice.
+/// Puts per transaction, and keys between compactions. Compacting avoids storing all data twice.
 const TOGETHER: u64 = 128;
 const COMPACTED: u64 = KEYS_A_GIB / 4;
 
-/// Field, head, digits.
+/// Field, header and decimal places.
 const COLUMNS: [(&str, &str, usize); 10] = [
     ("gib", "GiB of values", 0),
     ("disk_gib", "GiB on disk", 1),
@@ -55,7 +54,7 @@ async fn fill(url: &str, keys: Range<u64>) -> Result<()> {
     stream::iter(keys.step_by(TOGETHER as usize)).map(txn).buffer_unordered(8).try_collect().await
 }
 
-/// Milliseconds, the median of a hundred at random places.
+/// Returns the median latency of 100 random reads, in ms.
 async fn read(client: &mut Client, keys: u64, count: u64) -> Result<f64> {
     let mut times = Vec::new();
     for first in (0..100).map(|_| rand::random_range(0..keys - count)) {
@@ -105,10 +104,10 @@ async fn grow(cluster: &mut Growing, from: u64, gib: u64) -> Result<Value> {
     go(cluster).await.map(|()| row)
 }
 
-/// `sizes`: GiB of values, rising. The disk needs room for three times the last.
+/// Measures each of `sizes` (GiB of values, ascending). Needs free space of three times the largest.
 ///
 /// # Errors
-/// If a member fails.
+/// Fails if a member fails.
 pub async fn run(sizes: &[u64]) -> Result<Value> {
     let (mut cluster, mut rows) = (Growing::begin(Kind::Conclave, &["--quota-backend-bytes=-1"])?, Vec::new());
     for (from, gib) in [0].iter().chain(sizes).zip(sizes) {
@@ -118,7 +117,7 @@ pub async fn run(sizes: &[u64]) -> Result<Value> {
     Ok(json!({ "machine": machine(), "commit": commit(), "rows": rows }))
 }
 
-/// The table, for people.
+/// Formats the results as Markdown.
 #[must_use]
 pub fn markdown(result: &Value) -> String {
     let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());

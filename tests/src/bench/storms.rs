@@ -1,5 +1,5 @@
-//! Clients that misbehave, each kind at a steady rate: on cores that they share with the members, one that goes as fast as it can
-//! would measure the scheduler.
+//! Misbehaving clients. Their rate is fixed: they share cores with the members, so at full speed the benchmark would
+//! measure the scheduler.
 
 use std::{any::Any, convert::Infallible, time::Duration};
 
@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use crate::client::{Client, WatchResponses};
 
-/// Ten deeds so often: a thousand a second.
+/// Ten actions per tick, or 1,000 per second.
 const BEAT: Duration = Duration::from_millis(10);
 const DEEDS: i64 = 10;
 /// Connections that a flood keeps open; and streams that do not read.
@@ -47,7 +47,7 @@ impl Storm {
             }
             match self {
                 Self::SlowReaders if number <= STALLED => {
-                    // With the windows that HTTP/2 begins with, so that what is not read stays the server's.
+                    // Use HTTP/2's default window, so that unread data stays on the server.
                     let endpoint = Channel::from_shared(url.clone())?.initial_stream_window_size(65_535);
                     let (requests, mut responses) = Client::over(endpoint.connect().await?).watch_stream();
                     watch(&requests, &mut responses, "\0", number).await?;
@@ -76,7 +76,7 @@ impl Storm {
     }
 }
 
-/// All keys from one on.
+/// Watches all keys starting at `from`.
 async fn watch(
     requests: &Sender<pb::WatchRequest>,
     responses: &mut WatchResponses,

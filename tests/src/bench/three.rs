@@ -1,4 +1,4 @@
-//! Three members of each kind side by side, interleaved.
+//! Compares three-member clusters of Conclave and etcd.
 
 use anyhow::Result;
 

@@ -1,5 +1,5 @@
-//! The program `conclave`, which tells what it has allocated so far to each who connects to the socket `COUNTS_SOCKET`: how often,
-//! and how many bytes. For the test `costs`.
+//! A `conclave` binary that reports its allocation count and bytes to each connection on `COUNTS_SOCKET`. Used by the
+//! `costs` test.
 
 use std::{alloc::System, io::Write, os::unix::net::UnixListener, process::ExitCode};
 

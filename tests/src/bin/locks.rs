@@ -1,4 +1,4 @@
-//! `make locks`: locks from hand to hand, long lines before them, and holders that are killed.
+//! `make locks`: benchmarks lock handoffs, long wait queues and killed holders.
 
 use std::path::PathBuf;
 
@@ -22,16 +22,16 @@ struct Args {
     seconds: u32,
     #[arg(long, default_value_t = 2)]
     rounds: u32,
-    /// Holders that are killed.
+    /// Number of holders to kill.
     #[arg(long, default_value_t = 100)]
     kills: u32,
-    /// The p99 of the time until the next one has the lock; above it the program fails.
+    /// Fail if the p99 lock failover time exceeds this many ms.
     #[arg(long, default_value_t = 1_000.0)]
     failover_ms: f64,
-    /// Where JSON and table go; nowhere if absent.
+    /// Optional directory for the JSON and Markdown results.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Only holds a lock: at this URL, of this name.
+    /// Only hold a lock, given a URL and a lock name.
     #[arg(long, hide = true, num_args = 2)]
     hold: Option<Vec<String>>,
 }

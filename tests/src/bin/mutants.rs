@@ -1,10 +1,9 @@
-//! Puts each planted defect back and sees it found, by the simulator or by the test that is named for it: the test of the
-//! test.
+//! Mutation testing: checks that the simulator or a named test detects each planted defect.
 //!
-//! Each mutant has a process of its own (a mutant may well stop the process): this binary with `--one`, or `cargo test`.
-//! Exits with 1 if a mutant survives, or if the same seeds and tests fail without a mutant.
+//! A mutant may abort, so each runs in its own process: this binary with `--one`, or `cargo test`. Exits with 1 if a
+//! mutant survives, or if the same seeds and tests fail without a mutant.
 //!
-//! Those of raft-rs survive in whatever `scripts/mutants.sh` has not built.
+//! The raft-rs mutants survive unless this was built by `scripts/mutants.sh`.
 
 use std::{
     env,
@@ -31,10 +30,10 @@ struct Options {
     /// Only the mutants with this in their name.
     #[arg(long)]
     only: Option<String>,
-    /// What `--config` said to cargo when it built this, for those tests.
+    /// The cargo `--config` value of this build, reused to run tests.
     #[arg(long)]
     built_with: Option<String>,
-    /// For the processes that this one starts: run the seeds.
+    /// Run the seeds as a child process.
     #[arg(long, hide = true)]
     one: bool,
 }
@@ -47,7 +46,7 @@ fn main() -> Result<ExitCode> {
     }
     let is_wanted = |mutant: &&Mutant| options.only.as_ref().is_none_or(|only| format!("{mutant:?}").contains(only));
     let mutants: Vec<_> = Mutant::ALL.iter().filter(is_wanted).collect();
-    // In how many seeds those of the simulator died, and which tests found others.
+    // Seeds needed per simulator mutant, and the tests used for the others.
     let (mut died, mut tests, mut killed) = (Vec::new(), Vec::new(), 0);
     for mutant in &mutants {
         let name = format!("{mutant:?}");
@@ -87,7 +86,7 @@ fn main() -> Result<ExitCode> {
     Ok(if killed == mutants.len() && dirty.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// How many seeds it took, the last one included, and what found it.
+/// Returns the number of seeds run and the failure message, if any.
 fn hunt(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)> {
     let arguments = [("--from", options.from), ("--seeds", options.seeds), ("--seconds", options.seconds)];
     let mut child = as_mutant(Command::new(env::current_exe()?), mutant)
@@ -106,7 +105,7 @@ fn hunt(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)
     Ok(if status.success() { (clean, None) } else { (clean + 1, Some(why)) })
 }
 
-/// Runs a test; why it failed, if it did.
+/// Runs a test and returns its failure message, if any.
 fn fails(options: &Options, test: &str, mutant: Option<&str>) -> Result<Option<String>> {
     let output = as_mutant(process::cargo(), mutant)
         // The operator has no mutants. With fewer packages cargo would choose other features, and build all crates again.
@@ -130,7 +129,7 @@ fn as_mutant(mut command: Command, mutant: Option<&str>) -> Command {
     command
 }
 
-/// The line behind the place of the panic; or whatever a stopped process said last.
+/// Returns the panic message, or else the last line of output.
 fn reason(lines: impl Iterator<Item = String>) -> String {
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
     let place = lines.iter().position(|line| line.contains("panicked at")).map(|place| place + 1);

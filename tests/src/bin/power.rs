@@ -1,6 +1,6 @@
-//! Members on file systems of their own, whose power is cut at any moment; what their clients saw is judged.
+//! Cuts power to the members' file systems at random times and checks the client history.
 //!
-//! Needs root and loop devices, and is better with `mkfs.xfs` (`scripts/setup.sh power`).
+//! Needs root and loop devices; uses `mkfs.xfs` if available (`scripts/setup.sh power`).
 
 use std::{path::Path, time::Duration};
 
@@ -20,7 +20,7 @@ use conclave_tests::{
 struct Args {
     #[arg(long, default_value_t = 6)]
     rounds: usize,
-    /// Cuts of a round.
+    /// Power cuts per round.
     #[arg(long, default_value_t = 8)]
     cuts: usize,
     /// Members of a cluster; by default three, and one in every third round.
@@ -32,20 +32,19 @@ struct Args {
     /// `histories` or `floods`; by default they take turns.
     #[arg(long)]
     load: Option<String>,
-    /// Of the first round; later ones count on. By default another one each time.
+    /// Seed of the first round, incremented per round. Defaults to the current time.
     #[arg(long)]
     seed: Option<u64>,
     /// Seconds that members may take to answer after their start.
     #[arg(long, default_value_t = 30)]
     bound: u64,
-    /// Instead of cuts: `full-one`, `full-all`, `hard`, `failing-one` or `failing-all`, disks without room and disks that
-    /// take nothing more.
+    /// Run a disk scenario instead of power cuts: `full-one`, `full-all`, `hard`, `failing-one` or `failing-all`.
     #[arg(long)]
     scenario: Option<String>,
     /// Instead of rounds: one member in user-mode Linux, whose kernel is killed `--cuts` times.
     #[arg(long)]
     guest: bool,
-    /// A short run, in which not everything has to happen.
+    /// Skip the coverage check, for short runs.
     #[arg(long)]
     short: bool,
 }
@@ -67,7 +66,7 @@ fn main() -> Result<()> {
             skip("no loop devices: power loss on real file systems is not tried");
             return Ok(());
         }
-        // Built outside, where nothing is mounted over anything.
+        // Build before entering the mount namespace.
         Kind::Conclave.program()?;
         std::process::exit(run_inside()?.code().unwrap_or(1));
     };

@@ -1,4 +1,4 @@
-//! `make queues`: a million jobs with workers that are killed, records through a topic, shards from hand to hand.
+//! `make queues`: benchmarks a million jobs with killed workers, topic throughput and shard handoffs.
 
 use std::path::PathBuf;
 
@@ -17,10 +17,10 @@ struct Args {
     /// Only the jobs, on Conclave, in batches of this size.
     #[arg(long)]
     batch: Option<usize>,
-    /// Where JSON and table go; nowhere if absent.
+    /// Optional directory for the JSON and Markdown results.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Is a worker: at this URL, with this size of batches.
+    /// Run as a worker, given a URL and a batch size.
     #[arg(long, hide = true, num_args = 2)]
     work: Option<Vec<String>>,
 }

@@ -1,4 +1,4 @@
-//! Clients that never rest, and write down every request with its call, its return and its answer.
+//! Clients that send requests continuously and record their start, end and response.
 
 use std::{
     collections::BTreeMap,
@@ -33,16 +33,16 @@ use crate::{
 /// Longer than an election takes, so that some requests outlive a change of leaders and others do not.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 const CONNECT: Duration = Duration::from_millis(500);
-/// Between two requests of a client: the machine must also run the members.
+/// Interval between a client's requests, which leaves CPU for the members.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Few enough that clients meet each other.
+/// Few enough to cause contention.
 const KEYS: usize = 24;
-/// How far back the past is read: mostly above what is compacted, sometimes below.
+/// Maximum age of a historical read, in revisions. Some such reads hit compacted history.
 const BACK: i64 = 1_500;
 /// Keys of a small range.
 const SOME: usize = 4;
 
-/// How it goes, while it goes.
+/// Live progress counters.
 #[derive(Debug, Default)]
 pub struct Progress {
     pub done: AtomicUsize,
@@ -58,7 +58,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// So many, spread over the members.
+    /// Starts clients, spread over the members.
     #[must_use]
     pub fn start(urls: Vec<String>, clients: usize, seed: u64) -> Self {
         let (progress, stop, zero) = (Arc::<Progress>::default(), Arc::<AtomicBool>::default(), Instant::now());
@@ -89,10 +89,10 @@ impl Clients {
         Self { progress, zero, stop, thread }
     }
 
-    /// Ends them; what they saw.
+    /// Stops the clients and returns their history.
     ///
     /// # Errors
-    /// If one panicked.
+    /// Fails if a client panicked.
     pub fn stop(self) -> Result<Vec<Op>> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("a client panicked")
@@ -101,7 +101,7 @@ impl Clients {
 
 struct One {
     id: usize,
-    /// The member that is asked.
+    /// Index of the current member.
     at: usize,
     urls: Vec<String>,
     zero: Instant,
@@ -158,7 +158,7 @@ impl One {
         self.ops
     }
 
-    /// Mostly to another member.
+    /// Usually switches to a random member.
     fn move_on(&mut self) {
         if self.rng.random_range(0..10) < 7 {
             self.at = self.rng.random_range(0..self.urls.len());
@@ -207,9 +207,9 @@ impl One {
     }
 }
 
-/// What a server says before it proposes anything, or a connection that never came about.
+/// Classifies an error. Only rejections before proposal and failed connects are known to have no effect.
 fn refusal(status: &Status) -> Outcome {
-    // A compacted revision cannot be read, and nothing else is asked for by revision.
+    // Only historical reads can fail with "compacted".
     if status.code() == Code::OutOfRange && status.message().contains("compacted") {
         return Outcome::Refused;
     }
@@ -221,10 +221,10 @@ fn refusal(status: &Status) -> Outcome {
     Outcome::Unknown
 }
 
-/// One request, and the revision and the words of its answer.
+/// Sends a request and returns the revision and response.
 ///
 /// # Errors
-/// What the server answers instead.
+/// Returns the server's error.
 pub async fn ask(client: &mut Client, call: &Call) -> Result<(i64, Answer), Status> {
     let revision = |header: Option<pb::ResponseHeader>| header.map_or(0, |header| header.revision);
     match call {
@@ -260,7 +260,7 @@ pub async fn ask(client: &mut Client, call: &Call) -> Result<(i64, Answer), Stat
     }
 }
 
-/// An answer that makes no sense must not pass for a request without one, which much is forgiven: the run fails.
+/// Fails the run on a malformed response. Treating it as an unknown outcome would hide it.
 fn wrong(error: anyhow::Error) -> Status {
     panic!("an answer that makes no sense: {error:#}")
 }

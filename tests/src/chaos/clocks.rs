@@ -1,4 +1,4 @@
-//! Wall clocks that step, by libfaketime. Monotonic clocks are left alone: nothing may rest on the others.
+//! Steps wall clocks with libfaketime, to check that nothing depends on them. Monotonic clocks are unchanged.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 /// How far a clock goes at most, either way: about fifty years.
 pub const MOST_DAYS: i32 = 18_000;
-/// Seconds by which clocks step. A member looks at its file once a second.
+/// Clock steps in seconds. A member rereads its offset once per second.
 pub const STEPS: [i64; 4] = [3_600, -3_600, MOST_DAYS as i64 * 86_400, MOST_DAYS as i64 * -86_400];
 
 /// The library, where Debian puts it.
@@ -22,27 +22,27 @@ pub fn library() -> Result<PathBuf> {
     fs::canonicalize(&path).context(path)
 }
 
-/// One member's.
+/// One member's wall clock.
 #[derive(Debug)]
 pub struct Clock(PathBuf);
 
 impl Clock {
-    /// One that is right, kept in this file.
+    /// Creates a clock with zero offset, stored in `file`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn make(file: &Path) -> Result<Self> {
         let clock = Self(file.to_owned());
         clock.set(0)?;
         Ok(clock)
     }
 
-    /// The words in front of a program that is to go by it.
+    /// Returns the command prefix that runs a program with this clock.
     ///
     /// # Errors
-    /// If there is no library.
+    /// Fails if libfaketime is missing.
     pub fn under(&self) -> Result<Vec<String>> {
-        // What the library shares stays behind a process that is killed, and stops the next one with its id.
+        // A killed process leaks libfaketime's shared memory, which breaks the next process with that PID.
         let own_memory = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /dev/shm && exec \"$@\"", "sh", "env"];
         let settings =
             "FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 FAKETIME_CACHE_DURATION=0 NO_FAKE_STAT=1";
@@ -51,10 +51,10 @@ impl Clock {
         Ok(own_memory.into_iter().chain(settings.split(' ')).map(str::to_owned).chain(files).collect())
     }
 
-    /// It is ahead by so much from now on.
+    /// Sets the clock's offset.
     ///
     /// # Errors
-    /// If its file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn set(&self, seconds: i64) -> Result<()> {
         let next = self.0.with_extension("next");
         fs::write(&next, format!("{seconds:+}\n"))?;

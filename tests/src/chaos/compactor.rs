@@ -1,8 +1,7 @@
-//! Somebody who compacts, now and then, what all watchers have seen.
+//! Periodically compacts the revisions that all watchers have received.
 //!
-//! A watcher that is told that its next revision is compacted would have lost events, which is right for it to be told and
-//! leaves nothing to be judged. So no compaction goes above what the slowest watcher has: whoever is told so nevertheless
-//! was told something false.
+//! Compacting past a watcher would lose events that the checker needs. Compaction therefore never passes the slowest
+//! watcher, and any "compacted" watch response is a bug.
 
 use std::{
     sync::{
@@ -19,7 +18,7 @@ use conclave_proto::etcdserverpb as pb;
 use super::watchers::Slowest;
 use crate::client::Client;
 
-/// Between two compactions: several in a round, and history to read in between.
+/// Compaction interval. Allows several per round but leaves history to read.
 const PAUSE: Duration = Duration::from_millis(1_500);
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
@@ -33,7 +32,7 @@ pub struct Compactor {
 }
 
 impl Compactor {
-    /// Asks the members in turn.
+    /// Starts sending compactions to the members, round-robin.
     #[must_use]
     pub fn start(urls: Vec<String>, slowest: Slowest) -> Self {
         let (stop, asked, done) =
@@ -53,7 +52,7 @@ impl Compactor {
                     if revision <= of_asked.load(SeqCst) {
                         continue;
                     }
-                    // It may be done though nobody says so.
+                    // The compaction may succeed even if its response is lost.
                     of_asked.store(revision, SeqCst);
                     let compaction = async {
                         let request = pb::CompactionRequest { revision, physical: false };
@@ -69,10 +68,10 @@ impl Compactor {
         Self { stop, asked, done, thread }
     }
 
-    /// Ends it. The highest revision that may be compacted, and how many compactions were answered.
+    /// Stops the compactor. Returns the highest requested revision and the number of acknowledged compactions.
     ///
     /// # Errors
-    /// If it panicked.
+    /// Fails if the compactor panicked.
     pub fn stop(self) -> Result<(i64, usize)> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("the compactor panicked")?;

@@ -1,6 +1,6 @@
-//! What may befall members, and in which order it does.
+//! Defines faults and their order.
 //!
-//! Misfortunes are dealt from a deck that is shuffled when it is used up, so that a round meets nearly all of them.
+//! Faults are dealt from a deck that is reshuffled when empty, so a round covers nearly all of them.
 
 use std::time::Duration;
 
@@ -11,43 +11,43 @@ use rand::{
 
 use super::{clocks::STEPS, disks::Ailment, network::Rule};
 
-/// One misfortune, until it is undone. Numbers are places of members.
+/// A fault, active until undone. Members are identified by index.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// SIGKILL, of all at the same moment.
+    /// Simultaneous SIGKILL.
     Kill(Vec<usize>),
-    /// The same, and their disks lose what was not synced.
+    /// SIGKILL, with loss of unsynced data.
     PowerCut(Vec<usize>),
-    /// SIGKILL, and so many writes by the others that the log is cut behind it.
+    /// SIGKILL, then enough writes to truncate the log past the member.
     Away(usize),
     /// SIGTERM, and a drain.
     Stop(usize),
     /// SIGSTOP.
     Pause(Vec<usize>),
-    /// What packets meet from one to the other.
+    /// Applies a packet rule to each (from, to) link.
     Links(Rule, Vec<(usize, usize)>),
     /// Nothing comes in through this member's proxy.
     Swallow(Vec<usize>),
     Disk(usize, Ailment),
-    /// The wall clock is ahead by so many seconds, until it steps again.
+    /// Offsets the wall clock by this many seconds until the next step.
     Clock(usize, i64),
     /// Leadership is handed to these, one after the other.
     Transfers(Vec<usize>),
-    /// Begins here, and goes on during the misfortunes that follow.
+    /// Starts a member replacement that continues during later faults.
     Replace {
         place: usize,
         joint: bool,
     },
-    /// These are stopped and started one after the other, each by the other program if there are two.
+    /// Rolling restart. Each member switches binary if two are configured.
     Roll(Vec<usize>),
 }
 
-/// What this machine can do to this kind of server, beside signals.
+/// The faults available on this machine and server kind, besides signals.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Means {
-    /// Members have addresses of their own: packets can be dropped, and newcomers have ports.
+    /// Members have their own addresses, so packets can be dropped and new members have free ports.
     pub namespaces: bool,
-    /// Packets can be held back and doubled.
+    /// Packets can be delayed and duplicated.
     pub shaping: bool,
     pub disks: bool,
     pub clocks: bool,
@@ -55,12 +55,12 @@ pub struct Means {
     pub joint: bool,
 }
 
-/// The misfortunes that are still to come.
+/// The faults not yet dealt.
 #[derive(Debug, Default)]
 pub struct Deck(Vec<usize>);
 
 impl Deck {
-    /// Chooses; does nothing yet.
+    /// Picks the next fault without injecting it.
     pub fn deal(&mut self, means: Means, size: usize, leader: Option<usize>, rng: &mut impl Rng) -> Fault {
         let mut members: Vec<_> = (0..size).collect();
         members.shuffle(rng);
@@ -74,7 +74,7 @@ impl Deck {
     }
 }
 
-/// `all` are in any order.
+/// Returns the member faults. `all` is in random order.
 fn of_members(means: Means, all: &[usize], leader: usize, rng: &mut impl Rng) -> Vec<Fault> {
     let (any, most) = (all[0], &all[..=all.len() / 2]);
     let groups = [vec![any], vec![leader], all.to_vec(), most.to_vec()];
@@ -131,7 +131,7 @@ fn of_links(means: Means, all: &[usize], leader: usize) -> Vec<Fault> {
     cards
 }
 
-/// How long a fault lasts: mostly shorter than an election, sometimes so long that all know of it.
+/// Picks a fault's duration: usually under an election timeout, sometimes long enough for all members to notice.
 pub fn duration(election: Duration, rng: &mut impl Rng) -> Duration {
     let most = if rng.random_range(0..4) == 0 { election * 4 } else { election * 3 / 2 };
     rng.random_range(Duration::from_millis(20)..most)

@@ -1,4 +1,4 @@
-//! Who leads, as the members themselves say several times a second.
+//! Tracks the leader by polling all members.
 
 use std::{
     collections::BTreeMap,
@@ -14,18 +14,18 @@ use crate::client::Client;
 const LOOK: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_millis(250);
 
-/// What was found out.
+/// The leaders observed so far.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The place of the leader of the highest term that was seen.
+    /// Index of the leader of the highest observed term.
     pub current: Option<usize>,
-    /// Who led each term: its id and its place.
+    /// Leader ID and index by term.
     pub terms: BTreeMap<u64, (u64, usize)>,
-    /// A term with two leaders, in words.
+    /// Description of a term with two leaders.
     pub violation: Option<String>,
 }
 
-/// Looks until it is dropped.
+/// Polls the members until dropped.
 #[derive(Debug)]
 pub struct Leaders {
     found: Arc<Mutex<Found>>,
@@ -33,7 +33,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Must be called where a runtime runs.
+    /// Starts polling. Must be called within a runtime.
     #[must_use]
     pub fn look(urls: Vec<String>) -> Self {
         let found = Arc::<Mutex<Found>>::default();
@@ -48,10 +48,10 @@ impl Leaders {
         self.found.lock().expect("nobody panics with it").current
     }
 
-    /// How many terms had a leader, unless one had two.
+    /// Returns the number of terms with a leader.
     ///
     /// # Errors
-    /// The term with two.
+    /// Fails if a term had two leaders.
     pub fn terms(&self) -> Result<usize, String> {
         let found = self.found.lock().expect("nobody panics with it");
         found.violation.clone().map_or(Ok(found.terms.len()), Err)
@@ -81,7 +81,7 @@ async fn look(n: usize, url: String, found: Arc<Mutex<Found>>) {
         };
         let own = status.header.map_or(0, |header| header.member_id);
         let leads = (status.leader == own).then_some(status.raft_term);
-        // Term and leader are read one after the other: only what is said twice is meant.
+        // Term and leader are not read atomically, so require two equal responses.
         if let Some(term) = leads
             && before == leads
         {

@@ -1,11 +1,11 @@
-//! Clients that attach keys to leases, renew some, revoke some and forget the others.
+//! Clients that attach keys to leases, then renew, revoke or abandon them.
 //!
-//! What they may rely on, by the one clock that all of them share: a lease lives as long as its last acknowledged renewal
-//! said, counted from when that was *asked for*, whoever leads meanwhile and whatever member installs a state; a lease
-//! that was revoked is gone with its key, at once and for good; one that nobody renews is gone in the end ([`gone`]).
+//! They check these guarantees against one shared clock. A lease lasts for the TTL of its last acknowledged renewal,
+//! counted from when that was *sent*, across leader changes and snapshots. A revoked lease and its key disappear
+//! immediately and permanently. An abandoned lease eventually expires ([`gone`]).
 //!
-//! Each lease has one key, of its own, in a range that nobody else touches ([`KEYS`]): that a key of it is deleted without
-//! anybody asking is what leases are for, and the history takes it for a delete that was never answered ([`deletes`]).
+//! Each lease has one key in a reserved range ([`KEYS`]). The history records the key's removal as a delete with
+//! unknown outcome ([`deletes`]).
 
 use std::{
     sync::{
@@ -31,24 +31,24 @@ use crate::{
     history::{Answer, Call, LEASED, Op, Outcome},
 };
 
-/// Above the least that a server grants with the timers of a round.
+/// Above the server's minimum TTL with a round's timers.
 const TTL_S: i64 = 2;
 const PATIENCE: Duration = Duration::from_millis(1_500);
-/// Between two requests for one lease: several in the life of a lease.
+/// Interval between requests for a lease; several fit in one TTL.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Requests for a lease that is renewed, before it is revoked or forgotten.
+/// Limit on renewals before a lease is revoked or abandoned.
 const MOST_RENEWALS: usize = 12;
 
-/// What was seen, so that a run without it does not pass for a good one.
+/// Coverage counters, so that a run that exercised nothing fails.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Leases {
     pub granted: usize,
     pub renewed: usize,
-    /// Reads that found a key whose lease had to live.
+    /// Reads that found a key within its lease's TTL.
     pub alive: usize,
     /// Reads that found nothing, after a revocation.
     pub revoked: usize,
-    /// Keys that went because nobody renewed their lease.
+    /// Keys deleted by lease expiry.
     pub expired: usize,
 }
 
@@ -70,7 +70,7 @@ pub struct Lessors {
 }
 
 impl Lessors {
-    /// So many; `first` is the number of the first of them among all clients.
+    /// Starts lease clients, with client IDs from `first`.
     #[must_use]
     pub fn start(urls: Vec<String>, lessors: usize, first: usize, zero: Instant, seed: u64) -> Self {
         let stop = Arc::<AtomicBool>::default();
@@ -97,10 +97,10 @@ impl Lessors {
         Self { stop, thread }
     }
 
-    /// Ends them; the puts that they made, and what they saw.
+    /// Stops the clients and returns their puts and counters.
     ///
     /// # Errors
-    /// The first lease that did not keep what was promised.
+    /// Returns the first violated lease guarantee.
     pub fn stop(self) -> Result<(Vec<Op>, Leases)> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("a lessor panicked")?
@@ -132,7 +132,7 @@ impl One {
         Ok((self.ops, self.leases))
     }
 
-    /// One lease, from its grant to what becomes of it. Whatever is not answered ends it: nothing is known then.
+    /// Runs one lease's lifecycle. Gives up if the grant or put has an unknown outcome.
     async fn life(&mut self, n: usize, stop: &AtomicBool, pause: &mut tokio::time::Interval) -> Result<()> {
         let asked = Instant::now();
         let grant =
@@ -152,7 +152,7 @@ impl One {
             let asked = Instant::now();
             let renewal = async |client: &mut Client| client.keep_alive(id).await.map(tonic::Response::new);
             if let Some(renewed) = self.ask(renewal).await {
-                // Without a time the lease is gone: it must have run out.
+                // A zero TTL means the lease is gone, which is valid only after its deadline.
                 let lives = renewed.ttl > 0;
                 ensure!(lives || Instant::now() >= until, "lease {id:x} was gone when it had to live: {renewed:?}");
                 if !lives {
@@ -177,7 +177,7 @@ impl One {
         Ok(())
     }
 
-    /// Whether the key is there; an error if it is not, and had to be when the answer came.
+    /// Returns false if the key is gone. Fails if that response arrives before `until`.
     async fn looks(&mut self, key: &str, until: Instant) -> Result<bool> {
         let Some(found) = self.read(key).await else { return Ok(true) };
         let in_time = Instant::now() < until;
@@ -210,7 +210,7 @@ impl One {
         done
     }
 
-    /// Asks some member. Who does not answer, or refuses, is left for another one.
+    /// Sends a request. After an error or timeout, the next one goes to a random member.
     async fn ask<T>(
         &mut self,
         request: impl AsyncFn(&mut Client) -> Result<tonic::Response<T>, tonic::Status>,
@@ -236,10 +236,10 @@ fn ttl(seconds: i64) -> Result<Duration> {
     Ok(Duration::from_secs(u64::try_from(seconds).context("a time is positive")?))
 }
 
-/// When nobody renews any more all leases run out, and their keys go.
+/// Waits until all leased keys have expired.
 ///
 /// # Errors
-/// The keys that stay.
+/// Fails if keys remain.
 pub async fn gone(cluster: &Cluster) -> Result<()> {
     eventually("end of all leases", async || {
         let mut client = Client::connect(&cluster.members[0].url()).await?;
@@ -251,7 +251,7 @@ pub async fn gone(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// The deletes that nobody asked for by name, as requests that were never answered.
+/// Converts deletions of leased keys into requests with unknown outcome.
 #[must_use]
 pub fn deletes(events: &[Event], client: usize) -> Vec<Op> {
     let of_leases = events.iter().filter(|event| event.r#type() == EventType::Delete);

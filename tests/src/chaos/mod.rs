@@ -1,24 +1,21 @@
-//! Real members under real faults, and a history of what their clients saw.
+//! Injects faults into real members and checks the client history.
 //!
-//! # The life of a round
+//! # A round
 //!
-//! 1. Three or five members begin, with TLS on all ports, each in a network namespace of its own where the machine allows
-//!    that ([`network`]), with a disk ([`disks`]) and a wall clock ([`clocks`]). Where it is asked for
-//!    ([`Plan::short_logs`]) their logs are cut so soon that who was away for a moment gets the whole state of another member.
-//! 2. Clients on all of them put, delete, compare and read without a pause and write down everything ([`clients`]);
-//!    watchers follow all of it, from member to member ([`watchers`]); keys come and go with leases ([`lessors`]); what all
-//!    watchers have seen is compacted ([`compactor`]); somebody asks who leads ([`leaders`]).
-//! 3. Misfortunes are dealt from a seed ([`faults`]), and the [`nemesis`] lets them happen, one or two at a time, while an
-//!    [`operator`] replaces members and moves leaders. The seed gives the same misfortunes again, not the same run: the
-//!    machine has its own mind.
-//! 4. All is healed. Every member must answer within two election timeouts and what its start takes. Then the [`verdict`]:
-//!    the history is strictly serializable ([`crate::history`], and once more, without revisions, [`windows`]), all that
-//!    each watcher put together from revision 1 on and what a watch on any member tells now are the same, leases kept their
-//!    word, all members hold the same keys with the same hash, no term had two leaders, and no member ended without a reason.
-//! 5. The members are stopped. Where a log is still whole, the simulator's invariants judge all logs, and what clients and
-//!    watchers were told against them ([`crate::sim::recorded`]).
+//! 1. Three or five members start with TLS on all ports. Each has a disk ([`disks`]), a wall clock ([`clocks`]) and, if
+//!    possible, a network namespace ([`network`]). With [`Plan::short_logs`], even a short outage requires a snapshot.
+//! 2. Clients write, compare and read continuously and record the results ([`clients`]). Other tasks watch across
+//!    members ([`watchers`]), use leases ([`lessors`]), compact ([`compactor`]) and track the leader ([`leaders`]).
+//! 3. A seed picks [`faults`], and the [`nemesis`] injects one or two at a time. An [`operator`] replaces members and
+//!    transfers leadership. The seed reproduces the faults but not the timing.
+//! 4. All faults are healed. Every member must respond within two election timeouts plus start-up time. Then the checks
+//!    run ([`verdict`]): the history is strictly serializable ([`crate::history`]; without revisions, [`windows`]),
+//!    each watcher's events since revision 1 match a new watch on every member, lease guarantees held, all members have
+//!    the same keys and hash, no term had two leaders, and no member exited unexpectedly.
+//! 5. The members stop. If an untruncated log remains, the simulator's invariants check all logs, responses and watch
+//!    events ([`crate::sim::recorded`]).
 //!
-//! A round that fails keeps folders and logs.
+//! A failed round keeps its data directories and logs.
 
 pub mod clients;
 pub mod clocks;
@@ -68,24 +65,24 @@ use watchers::Watchers;
 /// Half the defaults, in the same proportion: more elections in the same time.
 const HEARTBEAT_MS: u64 = 50;
 const ELECTION: Duration = Duration::from_millis(500);
-/// What a debug build needs on a busy machine until it has replayed its log and opened its sockets.
+/// Start-up time of a debug build on a busy machine, including log replay.
 const START: Duration = Duration::from_secs(8);
-/// From a heal until all members answer.
+/// Time allowed for all members to respond after healing.
 const HEALED: Duration = START.saturating_add(ELECTION.saturating_mul(2));
 /// Clients of a round.
 const CLIENTS: usize = 12;
-/// Turns of a round, in which about a deck is dealt: longer rounds only make the history larger.
+/// Steps per round, about one deck of faults. Longer rounds only enlarge the history.
 const TURNS: usize = 40;
 /// Clients that hold leases.
 const LESSORS: usize = 3;
-/// Answers that the others get while a member is away: about half of them are writes, of a few hundred bytes in the log.
+/// Responses to wait for while a member is down. About half are writes, of a few hundred log bytes each.
 const AWAY: usize = 1_000;
-/// Of a round with short logs. etcd has the first two as well; a segment holds some 80 entries.
+/// Flags for short logs. etcd supports the first two. A segment holds about 80 entries.
 const SHORT: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
 const SHORT_SEGMENTS: [&str; 2] = ["--log-segment-bytes=32768", "--max-request-bytes=16384"];
-/// What a member logs when it has put in another one's state.
+/// The message logged after a snapshot is installed.
 const INSTALLED: &str = "the state is that of another member";
-/// Acknowledgements that the clients may need after a misfortune, so that not all of the history is silence.
+/// Responses to wait for after a fault, so that the history contains successes.
 const BREATH: usize = 40;
 
 /// A round to be run.
@@ -95,15 +92,15 @@ pub struct Plan {
     pub size: usize,
     pub seed: u64,
     pub means: Means,
-    /// Members keep so little of their logs that who was away gets an archive.
+    /// Truncate logs early, so that a returning member needs a snapshot.
     pub short_logs: bool,
-    /// Which kind of [`disks`] they have.
+    /// Whether the [`disks`] use FUSE.
     pub shims: bool,
     /// An earlier version: members begin with it, and each rolling restart is an upgrade or a rollback.
     pub previous: Option<PathBuf>,
-    /// Ends when so many processes were killed, if that comes first.
+    /// End the round early after this many kills.
     pub kills: usize,
-    /// For data and logs.
+    /// Directory for data and logs.
     pub folder: PathBuf,
 }
 
@@ -122,7 +119,7 @@ fn lay_out(plan: &Plan, network: &Network) -> Result<Cluster> {
     let mut flags = vec![
         format!("--heartbeat-interval={HEARTBEAT_MS}"),
         format!("--election-timeout={}", ELECTION.as_millis()),
-        // It would refuse nearly every change here, where nobody stays connected for five seconds.
+        // The check would reject almost every change, as members rarely stay connected for five seconds.
         "--strict-reconfig-check=false".to_owned(),
     ];
     if plan.short_logs {
@@ -132,7 +129,7 @@ fn lay_out(plan: &Plan, network: &Network) -> Result<Cluster> {
     let (folder, places) = (Some(plan.folder.clone()), network.places());
     let mut cluster =
         Cluster::lay_out(&Layout { kind: plan.kind, size: plan.size, seed: plan.seed, flags, folder, places })?;
-    // Good by any clock.
+    // Valid under every clock offset.
     let days = (-clocks::MOST_DAYS - 1, clocks::MOST_DAYS + 1);
     let authority = Authority::new(&plan.folder, "authority", days)?;
     let hosts = network::ADDRESSES.into_iter().chain(["127.0.0.1"]).collect();
@@ -184,7 +181,7 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), strokes, leases, slowest_heal, history })
 }
 
-/// On a slow machine nobody may have been away for long enough: then a follower is, for as long as it takes.
+/// Forces a snapshot by keeping a follower down, in case none was needed yet (as on a slow machine).
 async fn send_away(
     nemesis: &mut Nemesis<'_>,
     leaders: &Leaders,
@@ -201,18 +198,18 @@ async fn send_away(
     Ok(())
 }
 
-/// How often members put in another one's state.
+/// Counts installed snapshots.
 fn archives(cluster: &Cluster) -> Result<usize> {
     logged(cluster, |line| line.contains(INSTALLED))
 }
 
-/// How many such lines members logged.
+/// Counts matching lines in the members' logs.
 fn logged(cluster: &Cluster, is_such: fn(&str) -> bool) -> Result<usize> {
     let logs = cluster.members.iter().filter_map(|member| member.log.as_ref());
     logs.map(|log| Ok(fs::read_to_string(log)?.lines().filter(|line| is_such(line)).count())).sum()
 }
 
-/// Misfortune after misfortune. `nemesis.log` beside the members' logs says when each began and ended.
+/// Injects the round's faults, and records their start and end in `nemesis.log`.
 async fn strike(
     plan: &Plan,
     nemesis: &mut Nemesis<'_>,
@@ -227,7 +224,7 @@ async fn strike(
             let leader = leaders.current();
             let fault = deck.deal(plan.means, plan.size, leader, rng);
             writeln!(log, "{:?} turn {turn}, led by {leader:?}: {fault:?}", chrono::Utc::now())?;
-            // What a disk forgets takes as many draws as it has sectors, which must not change what comes next.
+            // Use a separate RNG: power loss draws once per sector, which must not affect later faults.
             let mut chance = ChaCha8Rng::from_rng(rng);
             nemesis.inflict(&fault, leader, &mut chance).await.with_context(|| format!("turn {turn}, {fault:?}"))?;
             if plan.short_logs && matches!(fault, Fault::Away(_)) {
@@ -256,7 +253,7 @@ async fn strike(
     Ok(())
 }
 
-/// Until some requests were answered, or too much time has passed; the verdict on that is at the end.
+/// Waits for `answers` responses or a timeout. Liveness is checked at the end of the round.
 async fn breathe(nemesis: &mut Nemesis<'_>, clients: &Clients, answers: usize, most: Duration) -> Result<()> {
     let (enough, until) = (clients.progress.done.load(SeqCst) + answers, Instant::now() + most);
     while clients.progress.done.load(SeqCst) < enough && Instant::now() < until {

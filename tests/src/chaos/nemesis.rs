@@ -1,4 +1,4 @@
-//! Who lets misfortunes happen, puts them right again, and knows which member had a reason to end.
+//! Injects and undoes faults, and tracks which member exits are expected.
 
 use std::{
     os::unix::process::ExitStatusExt,
@@ -23,27 +23,27 @@ use super::{
 };
 use crate::{client::PATIENCE, cluster::Cluster, process::Kind};
 
-/// Exit codes (`docs/operations/failing-disk.md`): of the engine's disk and the log's, and of who was removed.
+/// Exit codes for engine and log disk errors, and for a removed member (`docs/operations/failing-disk.md`).
 const OF_DISKS: [i32; 2] = [74, 75];
 const REMOVED: i32 = 79;
-/// How long a rolling restart waits for a member, which another misfortune may keep from answering.
+/// Timeout per member in a rolling restart; another fault may keep it from responding.
 const ROLL: Duration = Duration::from_secs(2);
 /// Between two steps of a replacement.
 const STEP: Duration = Duration::from_millis(100);
 
-/// What a member runs on.
+/// A member's disk and clock.
 struct Machine {
     disk: Disk,
     clock: Clock,
-    /// Its disk refuses calls now.
+    /// The disk currently returns errors.
     refuses: bool,
-    /// Its disk did since its process began.
+    /// The disk has been faulty since the process started.
     refused: bool,
 }
 
-/// The members, and all that can be done to them.
+/// The fault injector and its cluster.
 pub struct Nemesis<'a> {
-    /// In front of the machines, so that processes end before their disks go.
+    /// Declared before `machines`, so that processes exit before their disks are dropped.
     pub cluster: Cluster,
     pub strokes: Strokes,
     network: &'a Network,
@@ -53,10 +53,10 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Gives disks and clocks to members that were never started.
+    /// Attaches disks and clocks to members that have not started yet.
     ///
     /// # Errors
-    /// If the machine does not do it.
+    /// Fails if a disk, clock or network cannot be set up.
     pub fn new(mut cluster: Cluster, network: &'a Network, plan: &Plan) -> Result<Self> {
         let mut machines = Vec::new();
         for member in &mut cluster.members {
@@ -74,10 +74,10 @@ impl<'a> Nemesis<'a> {
         Ok(Self { cluster, strokes, network, machines, previous, replacement: None })
     }
 
-    /// Lets it happen. What cannot happen, because a member does not run, does not.
+    /// Injects a fault, skipping members that are not running.
     ///
     /// # Errors
-    /// If the machine does not do it; or if a member had ended without a reason.
+    /// Fails if injection fails or a member exited unexpectedly.
     pub async fn inflict(&mut self, fault: &Fault, leader: Option<usize>, rng: &mut impl Rng) -> Result<()> {
         self.reap()?;
         match fault {
@@ -118,10 +118,10 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Puts it right again.
+    /// Undoes a fault.
     ///
     /// # Errors
-    /// If the machine does not do it.
+    /// Fails if a member or link cannot be restored.
     pub fn undo(&mut self, fault: &Fault) -> Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::PowerCut(victims) => victims.iter().try_for_each(|n| self.start(*n))?,
@@ -138,10 +138,10 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Lets so much time pass, in which a replacement that is under way goes on.
+    /// Waits for `time` while advancing any replacement.
     ///
     /// # Errors
-    /// If a newcomer cannot be started.
+    /// Fails if the new member cannot be started.
     pub async fn hold(&mut self, time: Duration) -> Result<()> {
         let until = Instant::now() + time;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
@@ -151,10 +151,10 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Between two misfortunes: starts who ended with a reason, and clears the alarms of disks that were full.
+    /// Restarts exited members and clears disk space alarms between faults.
     ///
     /// # Errors
-    /// If a member had ended without a reason.
+    /// Fails if a member exited unexpectedly.
     pub async fn tend(&mut self) -> Result<()> {
         self.reap()?;
         (0..self.machines.len()).try_for_each(|n| self.start(n))?;
@@ -165,11 +165,11 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// When all misfortunes are undone: finishes the replacement, and waits until everybody answers and no alarm stands.
-    /// How long it took from the last change or start until all answered.
+    /// After all faults are undone, finishes the replacement and clears alarms. Returns the time from the last change
+    /// or start until all members responded.
     ///
     /// # Errors
-    /// If that takes longer than `bound`, or the replacement does not get on.
+    /// Fails if that time exceeds `bound`, or the replacement stalls.
     pub async fn heal(&mut self, bound: Duration) -> Result<Duration> {
         let (until, mut steps) = (Instant::now() + PATIENCE, tokio::time::interval(STEP));
         while self.replacement.is_some() {
@@ -178,7 +178,7 @@ impl<'a> Nemesis<'a> {
             let refused = self.replace(bound).await?;
             ensure!(Instant::now() < until, "{:?} does not get on: {refused:?}", self.replacement);
         }
-        // A failure in the background ends a member when it next writes there, which may be any time from now.
+        // A background I/O error can stop the member at any later write, so restart it now.
         for n in 0..self.machines.len() {
             if self.machines[n].refused {
                 self.stop(n)?;
@@ -191,10 +191,10 @@ impl<'a> Nemesis<'a> {
         Ok(took)
     }
 
-    /// No member ends unless it is made to, its disk refuses, or it was removed.
+    /// Reaps exited members.
     ///
     /// # Errors
-    /// If one did.
+    /// Fails if a member exited by itself without a disk error or removal.
     pub fn reap(&mut self) -> Result<()> {
         for n in 0..self.machines.len() {
             let Some(server) = &mut self.cluster.members[n].server else { continue };
@@ -206,7 +206,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Ends the members, and leaves what their disks hold where it can be looked at.
+    /// Kills the members and saves their disks for inspection.
     pub fn keep(&mut self) {
         self.cluster.members.iter_mut().for_each(|member| member.server = None);
         self.machines.iter().for_each(|machine| machine.disk.keep());
@@ -227,14 +227,14 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Those of them that run.
+    /// Pauses or resumes the running victims and returns their indexes.
     fn pause(&self, victims: &[usize], paused: bool) -> Result<Vec<usize>> {
         let running = victims.iter().filter_map(|n| Some((*n, self.cluster.members[*n].server.as_ref()?)));
         running.map(|(n, server)| server.pause(paused).map(|()| n)).collect()
     }
 
     fn kill(&mut self, victims: &[usize], leader: Option<usize>) -> Result<()> {
-        // Stopped first, so that the first to die is not missed by the last.
+        // Pause all first, so that no victim observes another's death.
         let victims = self.pause(victims, true)?;
         victims.iter().try_for_each(|n| self.cluster.kill(*n))?;
         self.strokes.kills += victims.len();
@@ -243,17 +243,17 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Asks a member to end, and waits for that.
+    /// Stops a member gracefully and waits for it.
     ///
     /// # Errors
-    /// If it does not, or not well.
+    /// Fails if it does not exit cleanly.
     pub fn stop(&mut self, n: usize) -> Result<()> {
         let Some(mut server) = self.cluster.members[n].server.take() else { return Ok(()) };
         let name = self.cluster.members[n].name.clone();
         server.pause(false)?;
         let status = server.stop().with_context(|| format!("{name} was asked to end\n{}", server.log()))?;
-        // etcd ends by the signal that it was asked with, and so does a process that has not come so far as to listen for
-        // signals, which it does before it logs its first line.
+        // etcd exits by the signal. So does Conclave until it installs its handlers, which it does before its first log
+        // line.
         let may_die = server.kind == Kind::Etcd || server.log().is_empty();
         let as_asked = status.success() || (may_die && status.signal() == Some(Signal::TERM.as_raw()));
         ensure!(
@@ -275,7 +275,7 @@ impl<'a> Nemesis<'a> {
             }
             Rule::Lossy => self.strokes.lossy += 1,
             Rule::Double => self.strokes.doubling += 1,
-            // The shaper counts what comes of it.
+            // The shaper counts reordered packets.
             Rule::Delay => {}
         }
         self.network.rule(rule, pairs, true)
@@ -294,7 +294,7 @@ impl<'a> Nemesis<'a> {
         machine.disk.ail(ailment, server.pid())
     }
 
-    /// Until one does not come about.
+    /// Transfers leadership to each of `heirs`, until a transfer fails.
     async fn transfer(&mut self, heirs: &[usize], leader: Option<usize>) {
         let Some(mut leader) = leader else { return };
         for heir in heirs {
@@ -319,7 +319,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// One step of the replacement, if there is one; why it was not taken.
+    /// Advances any replacement by one step. Returns the step's error, if any.
     async fn replace(&mut self, patience: Duration) -> Result<Option<anyhow::Error>> {
         let Some(replacement) = &mut self.replacement else { return Ok(None) };
         let place = replacement.place;

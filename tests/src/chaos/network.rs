@@ -1,14 +1,13 @@
-//! The network between members, as good or bad as the nemesis wants it.
+//! Injects network faults between members.
 //!
-//! Where the machine allows it (root, `ip`, `iptables`) each member has a network namespace of its own, and what they say
-//! to each other is routed through one more namespace, the hub, in which this program runs. A rule in the hub's table of
-//! forwarded packets cuts one direction between two members; packets between a member and the clients are not forwarded,
-//! so clients reach members that do not reach each other. Elsewhere the members' proxies swallow what comes in, which
-//! cannot tell who sent it: fewer kinds of partitions, the same code.
+//! With root, `ip` and `iptables`, each member has a network namespace. Peer traffic is routed through a hub namespace,
+//! where this program runs. A rule in the hub's FORWARD chain cuts one direction between two members. Client traffic is
+//! not forwarded, so clients still reach partitioned members. Otherwise, the members' proxies drop incoming traffic.
+//! They cannot identify the sender, so fewer partitions are possible.
 //!
-//! All namespaces are made before the program enters the hub (what is mounted from inside of one stays there), by a parent
-//! that waits for it and removes them whatever becomes of it. Their names begin with the parent's process id; those of a
-//! parent that is gone are removed by the next one.
+//! A parent process creates all namespaces before the program enters the hub, because mounts made inside are not
+//! visible outside. The parent removes them when the program exits. Names include the parent's PID, so the next run can
+//! remove leftovers.
 
 use std::{
     env, fs,
@@ -26,30 +25,30 @@ use crate::cluster::{Cluster, Place};
 
 /// Namespaces that are made: enough for the largest cluster.
 pub const MOST_MEMBERS: usize = 5;
-/// Any network of ours can have these addresses: nobody else sees them.
+/// These addresses are private to the namespaces, so runs cannot conflict.
 pub(super) const ADDRESSES: [&str; MOST_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// Tells the program that it is inside, and the names' beginning.
+/// Set to the namespace name prefix when the program runs in the hub.
 const INSIDE: &str = "CONCLAVE_CHAOS_INSIDE";
 const NAMES: &str = "conclave-chaos-";
 
-/// Where members live.
+/// How members are connected.
 #[derive(Debug)]
 pub enum Network {
     Namespaces { names: String, shaper: Option<Shaper> },
     Proxies,
 }
 
-/// What packets meet on the way from one member to another.
+/// A fault on the link from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     Drop,
     /// One packet in five is lost.
     Lossy,
-    /// Each is held back for a time of its own ([`Shaper`]).
+    /// Each packet gets a random delay ([`Shaper`]).
     Delay,
-    /// Every second one comes twice.
+    /// Half the packets are duplicated.
     Double,
 }
 
@@ -73,7 +72,7 @@ impl Network {
         env::var(INSIDE).map_or(Self::Proxies, |names| Self::Namespaces { names, shaper: Shaper::start().ok() })
     }
 
-    /// Whether the kernel holds packets back and doubles them.
+    /// Returns whether the kernel can delay and duplicate packets.
     #[must_use]
     pub fn can_shape(&self) -> bool {
         let is_taken = |rule| [true, false].into_iter().all(|on| self.rule(rule, &[(0, 1)], on).is_ok());
@@ -97,10 +96,10 @@ impl Network {
         (0..MOST_MEMBERS).map(place).collect()
     }
 
-    /// Puts a rule on these ways, all at once, or takes it away again.
+    /// Adds or removes a rule on these links atomically.
     ///
     /// # Errors
-    /// If the kernel does not take it.
+    /// Fails if the kernel rejects the rule.
     pub fn rule(&self, rule: Rule, ways: &[(usize, usize)], on: bool) -> Result<()> {
         let Self::Namespaces { .. } = self else { bail!("proxies know no rules") };
         let line = |(from, to): &(usize, usize)| {
@@ -111,7 +110,7 @@ impl Network {
                 Rule::Delay => format!("-j NFQUEUE --queue-num {}", shaper::QUEUE),
                 Rule::Double => format!("{odds} 0.5 -j TEE --gateway {to}"),
             };
-            // What is dropped must not be let through by a rule in front.
+            // Insert drops first, so that no earlier rule accepts the packet.
             let action = if !on {
                 "-D"
             } else if fate.ends_with("DROP") {
@@ -128,32 +127,32 @@ impl Network {
         Ok(())
     }
 
-    /// All is well again.
+    /// Clears all network faults.
     ///
     /// # Errors
-    /// If the kernel does not take it.
+    /// Fails if the kernel rejects the change.
     pub fn heal(&self, cluster: &Cluster) -> Result<()> {
         for member in &cluster.members {
             member.proxy.faults.heal();
         }
         if let Self::Namespaces { .. } = self {
-            // Of the namespace that this process is in: the hub.
+            // Applies to this process's namespace, the hub.
             fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
             run("iptables -w -F FORWARD")?;
         }
         Ok(())
     }
 
-    /// Nothing gets to a member's proxy any more, or all of it again.
+    /// Sets whether a member's proxy drops all incoming traffic.
     pub fn swallow(cluster: &Cluster, n: usize, on: bool) {
         cluster.members[n].proxy.faults.black_hole.store(on, SeqCst);
     }
 }
 
-/// Why there can be no namespaces here.
+/// Checks that network namespaces are available.
 ///
 /// # Errors
-/// The reason.
+/// Returns the reason if they are not.
 pub fn possible() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "not root");
     run("ip -V")?;
@@ -164,7 +163,7 @@ pub fn possible() -> Result<()> {
     Ok(())
 }
 
-/// Namespaces of this process; gone with it.
+/// This process's namespaces, removed on drop.
 #[derive(Debug)]
 pub struct Namespaces {
     names: String,
@@ -228,12 +227,12 @@ fn interrupted(pid: rustix::process::Pid) -> Result<ExitStatus> {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        // What cannot be removed now is removed by the next run.
+        // The next run removes any leftovers.
         let _ = remove(&self.names);
     }
 }
 
-/// Removes namespaces and ends what still runs in them.
+/// Kills the processes in these namespaces and removes the namespaces.
 fn remove(names: &str) -> Result<()> {
     for name in run("ip netns list")?.lines().filter_map(|line| line.split(' ').next()) {
         if !name.starts_with(names) {
@@ -247,7 +246,7 @@ fn remove(names: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes those whose process is gone.
+/// Removes namespaces whose owner has exited.
 fn sweep() -> Result<()> {
     let Ok(entries) = fs::read_dir("/run/netns") else { return Ok(()) };
     for entry in entries {

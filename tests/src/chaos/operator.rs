@@ -1,4 +1,4 @@
-//! What somebody who runs the cluster asks of it, whatever else befalls it meanwhile: any call may be lost, or its answer.
+//! Administrative operations during faults. Any request or response may be lost.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,10 +8,10 @@ use tokio::time::timeout;
 
 use crate::{client::Client, cluster::Cluster};
 
-/// Longer than a change takes in a cluster that is well; the nemesis waits meanwhile.
+/// Longer than a change takes in a healthy cluster. The nemesis blocks meanwhile.
 const PATIENCE: Duration = Duration::from_millis(600);
 
-/// A member is being replaced by a new one at its place, which has the same client address and another for peers.
+/// A member replacement in progress. The new member keeps the index and client address, but has a new peer address.
 #[derive(Debug)]
 pub struct Replacement {
     pub place: usize,
@@ -19,18 +19,18 @@ pub struct Replacement {
     joint: bool,
     old: SocketAddr,
     new: SocketAddr,
-    /// Members are asked in turn.
+    /// Round-robin counter for choosing the member to contact.
     asked: usize,
 }
 
-/// What became of a step.
+/// The outcome of a replacement step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Something was asked for, or nobody answered.
+    /// More steps are needed.
     Again,
-    /// The newcomer was added, and has the place now: who runs there is to be ended, and the place started.
+    /// The new member now has the index. The caller must kill the old process and start the new one.
     Moved,
-    /// It took so many changes of the membership.
+    /// Finished after this many membership changes.
     Done(usize),
 }
 
@@ -41,16 +41,16 @@ impl Replacement {
         Self { place, joint, old, new: SocketAddr::new(old.ip(), old.port() + 1), asked: 0 }
     }
 
-    /// Whether the place is still the old member's, which ends when it hears that it was removed.
+    /// Returns whether the old member still has the index. It exits when it learns of its removal.
     #[must_use]
     pub fn is_leaving(&self, cluster: &Cluster) -> bool {
         cluster.members[self.place].peer == self.old
     }
 
-    /// Looks who the members are, and does what follows from that alone.
+    /// Takes the next step, based only on the current membership.
     ///
     /// # Errors
-    /// What was refused, or not answered; the step can be taken again.
+    /// Fails on a rejection or timeout. The step can be retried.
     pub async fn step(&mut self, cluster: &mut Cluster, patience: Duration) -> Result<Step> {
         self.asked += 1;
         timeout(patience.max(PATIENCE), self.look_and_ask(cluster)).await?
@@ -98,18 +98,18 @@ impl Replacement {
     }
 }
 
-/// Who the members are now.
+/// Returns the current members.
 ///
 /// # Errors
-/// What is answered instead.
+/// Returns the server's error.
 pub async fn members(client: &mut Client) -> Result<Vec<pb::Member>> {
     Ok(client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner().members)
 }
 
-/// Has the leader at one place hand over to the member at another.
+/// Transfers leadership between two member indexes.
 ///
 /// # Errors
-/// Unless it is said that it did.
+/// Fails unless the transfer is acknowledged.
 pub async fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     timeout(PATIENCE, async {
         let status =
@@ -122,10 +122,10 @@ pub async fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     .await?
 }
 
-/// Clears the alarms of full disks, and no others; how many there were.
+/// Clears only the NOSPACE alarms and returns their number.
 ///
 /// # Errors
-/// If the member at this place does not answer.
+/// Fails if member `place` does not respond.
 pub async fn disarm(cluster: &Cluster, place: usize) -> Result<usize> {
     timeout(PATIENCE, async {
         let mut client = Client::connect(&cluster.members[place].url()).await?;

@@ -1,5 +1,4 @@
-//! What happened how often. What should have happened in a campaign and did not is a failure: a nemesis that hits nobody
-//! proves nothing.
+//! Counts faults and their effects. A campaign fails if a required event never occurred.
 
 use std::{fmt, time::Duration};
 
@@ -8,7 +7,7 @@ use crate::history::Summary;
 
 macro_rules! strokes {
     ($($name:ident: $text:literal $(if $means:ident)? $(, $optional:ident)?;)*) => {
-        /// What was done to members, and what came of it.
+        /// Counts of faults and their effects.
         #[derive(Clone, Copy, Debug, Default)]
         pub struct Strokes {
             $(#[doc = $text] pub $name: usize,)*
@@ -19,7 +18,7 @@ macro_rules! strokes {
                 $(self.$name += other.$name;)*
             }
 
-            /// In words, how often, and whether a campaign must meet it.
+            /// Returns each event's description, count and whether it is required.
             fn rows(&self, means: Means) -> Vec<(&'static str, usize, bool)> {
                 vec![$(($text, self.$name, [$(means.$means,)? $(!$optional,)? true][0])),*]
             }
@@ -27,7 +26,7 @@ macro_rules! strokes {
     };
 }
 
-/// It takes a rare moment, or another program.
+/// Marks events that need rare timing or a second binary.
 const OPTIONAL: bool = true;
 
 strokes! {
@@ -64,14 +63,14 @@ strokes! {
     entries: "entries of real logs that the simulator's invariants judged", OPTIONAL;
 }
 
-/// Of one round, or of several.
+/// Results of one or more rounds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Report {
     pub rounds: usize,
     pub short_rounds: usize,
     pub strokes: Strokes,
     pub leases: Leases,
-    /// From a heal until every member answered; the longest.
+    /// Longest time from healing until all members responded.
     pub slowest_heal: Duration,
     pub history: Summary,
 }
@@ -103,7 +102,7 @@ impl Report {
         self.strokes.rows(means).into_iter().chain(of_clients.map(|(text, times)| (text, times, true)))
     }
 
-    /// What should have happened, and did not.
+    /// Returns the required events that never occurred.
     #[must_use]
     pub fn missing(&self, means: Means) -> Vec<&'static str> {
         let rows = self.rows(means).chain([("archives", self.strokes.archives, self.short_rounds > 0)]);

@@ -1,5 +1,4 @@
-//! Holds packets back, each for a time of its own, so that they come late and overtake each other. The kernel hands them
-//! over by NFQUEUE, which most kernels have that lack `netem`.
+//! Delays and reorders packets through NFQUEUE, which most kernels without `netem` support.
 
 use std::{
     collections::BTreeMap,
@@ -15,11 +14,11 @@ use std::{
 use anyhow::{Context, Result};
 use nfq::{Queue, Verdict};
 
-/// What rules name.
+/// The queue number in iptables rules.
 pub(super) const QUEUE: u16 = 1;
 /// Up to a heartbeat and more.
 const DELAY: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
-/// How often it is looked for packets while some are held.
+/// Poll interval while packets are held.
 const LOOK: Duration = Duration::from_millis(2);
 
 /// Runs as long as this process. The kernel holds 1,024 packets for it, and drops more.
@@ -39,7 +38,7 @@ impl Shaper {
         Ok(Self { overtaken })
     }
 
-    /// Packets that left behind a later one, since this was asked last.
+    /// Returns the number of packets reordered since the last call.
     pub(super) fn take_overtaken(&self) -> usize {
         self.overtaken.swap(0, SeqCst)
     }
@@ -54,7 +53,7 @@ fn shape(mut queue: Queue, overtaken: &AtomicUsize) -> io::Result<()> {
                 drop(held.insert((Instant::now() + rand::random_range(DELAY), packet.get_packet_id()), packet))
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::park_timeout(LOOK),
-            // The second: a packet that was let go had been dropped with its rule.
+            // `NotFound`: a released packet was already dropped along with its rule.
             Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound) => {}
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! When all is healed: does it live, and was all of it true?
+//! Checks liveness and safety after all faults are healed.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::{
     history::{Answer, Call, Op, Outcome, Summary, Truth, check},
 };
 
-/// Every member answers a linearizable read, in so much time from the heal on. How long the last one took.
+/// Waits until every member serves a linearizable read, and returns the time taken.
 ///
 /// # Errors
-/// The member that does not.
+/// Fails if that exceeds `bound`.
 pub async fn lives(cluster: &Cluster, bound: Duration) -> Result<Duration> {
     let healed = tokio::time::Instant::now();
     let until = healed + bound;
@@ -53,11 +53,11 @@ pub async fn last_write(cluster: &Cluster, zero: std::time::Instant, client: usi
     Ok((Op { client, member: 0, called, call, outcome: done }, revision))
 }
 
-/// The history, each member's watch, each watcher, each member's keys and hash, at one revision. Up to `compacted` history
-/// may be gone: what happened there only the watchers know, who were there from revision 1 on.
+/// Checks the history, the watchers, and each member's events, keys and hash at revision `last`. Events up to
+/// `compacted` come only from the watchers, which started at revision 1.
 ///
 /// # Errors
-/// The first thing that is not as it must be.
+/// Returns the first violation.
 pub async fn judge(
     cluster: &Cluster,
     ops: &mut Vec<Op>,
@@ -99,7 +99,7 @@ pub async fn judge(
     check(ops, &truth).map_err(|why| anyhow::anyhow!("the history: {why}"))
 }
 
-/// A compaction that nobody answered may be under way still: members that differ because of it do not for long.
+/// Waits for equal hashes. An unacknowledged compaction may make them differ briefly.
 async fn same_hashes(cluster: &Cluster, last: i64) -> Result<()> {
     eventually("agreement on the hash", async || {
         let mut hashes = Vec::new();

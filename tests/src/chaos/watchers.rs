@@ -1,7 +1,7 @@
-//! Watchers that live through it all, and watches of everything afterwards.
+//! Watchers that run throughout a round, and full-history watches afterwards.
 //!
-//! A watcher starts at revision 1. When its stream ends, or says nothing for a while, it goes to another member and asks
-//! for what comes after the last revision that it has: whatever happens to members, what it saw is one unbroken sequence.
+//! A watcher starts at revision 1. If its stream ends or stalls, it resumes after its last revision on another member.
+//! Its events must form one gapless sequence despite all faults.
 
 use std::{
     sync::{
@@ -22,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::client::{Client, PATIENCE};
 
-/// A watcher that hears nothing for so long goes elsewhere.
+/// Idle time after which a watcher reconnects.
 const SILENCE: Duration = Duration::from_secs(2);
 const CONNECT: Duration = Duration::from_millis(500);
 
@@ -35,14 +35,14 @@ pub struct Watchers {
 
 #[derive(Debug)]
 struct Shared {
-    /// Once it is known: the revision to end at.
+    /// The final revision, once known.
     until: AtomicI64,
     resumed: AtomicUsize,
     /// Each watcher's last revision.
     seen: Vec<AtomicI64>,
 }
 
-/// How far the slowest watcher is.
+/// A handle to the slowest watcher's revision.
 #[derive(Clone, Debug)]
 pub struct Slowest(Arc<Shared>);
 
@@ -54,7 +54,7 @@ impl Slowest {
 }
 
 impl Watchers {
-    /// One for each member to begin with.
+    /// Starts one watcher per member.
     #[must_use]
     pub fn start(urls: Vec<String>, seed: u64) -> Self {
         let seen = urls.iter().map(|_| AtomicI64::new(0)).collect();
@@ -78,16 +78,16 @@ impl Watchers {
         Self { shared, thread }
     }
 
-    /// How far the slowest of them is, while they run.
+    /// Returns a handle to the slowest watcher's revision.
     #[must_use]
     pub fn slowest(&self) -> Slowest {
         Slowest(Arc::clone(&self.shared))
     }
 
-    /// What each of them saw up to `revision`, and how often they had to go on elsewhere.
+    /// Returns each watcher's events up to `revision`, and the number of reconnects.
     ///
     /// # Errors
-    /// If one of them was told what no watcher may be told.
+    /// Fails if a watcher received an invalid response.
     pub fn stop(self, revision: i64) -> Result<(Vec<Vec<Event>>, usize)> {
         self.shared.until.store(revision, SeqCst);
         let seen = self.thread.join().ok().context("a watcher panicked")?;
@@ -98,7 +98,7 @@ impl Watchers {
 async fn live(urls: Vec<String>, n: usize, mut rng: ChaCha8Rng, shared: Arc<Shared>) -> Result<Vec<Event>> {
     let (mut at, mut seen) = (n, Vec::new());
     let note = |revision| shared.seen[n].store(revision, SeqCst);
-    // When the end is known everybody is well, and only so much time is left.
+    // Once the final revision is known, the cluster is healthy, so a deadline applies.
     let mut late = tokio::time::interval(SILENCE);
     let mut left = PATIENCE.as_secs();
     while last(&seen) < shared.until.load(SeqCst) {
@@ -122,8 +122,8 @@ fn last(seen: &[Event]) -> i64 {
     seen.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision)
 }
 
-/// Watches from behind what was seen until `until`, or until the stream fails or is silent.
-/// Nothing seen: from `first` on. `note` is told the last revision of each response.
+/// Watches from `first`, or after the events in `seen`, until revision `until` or until the stream fails or stalls.
+/// Calls `note` with each response's last revision.
 async fn follow(
     client: &Client,
     seen: &mut Vec<Event>,
@@ -144,7 +144,7 @@ async fn follow(
     while last(seen) < until.load(SeqCst) {
         let Ok(Ok(Some(response))) = tokio::time::timeout(silence, responses.message()).await else { return Ok(()) };
         if response.canceled {
-            // A member that loses its leader may end watches that ask for one; ours do not.
+            // Leader loss only cancels watches that require a leader, and these do not.
             bail!("a watch was cancelled: {response:?}");
         }
         let revision = response.header.context("a header")?.revision;
@@ -163,10 +163,10 @@ async fn follow(
     Ok(())
 }
 
-/// All events from revision `first` to `revision`, as one member tells them now.
+/// Reads all events from `first` to `revision` from one member.
 ///
 /// # Errors
-/// If it does not tell all of them in time.
+/// Fails if they do not all arrive in time.
 pub async fn everything(url: &str, first: i64, revision: i64) -> Result<Vec<Event>> {
     let (mut seen, until) = (Vec::new(), AtomicI64::new(revision));
     follow(&Client::connect(url).await?, &mut seen, first, PATIENCE, &until, &|_| ()).await?;

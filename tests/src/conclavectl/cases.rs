@@ -1,17 +1,17 @@
-//! What is compared.
+//! The command lines to compare.
 
-/// How a line is run.
+/// The output formats to test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Forms {
-    /// As it stands.
+    /// Only the default format.
     Default,
-    /// In every form.
+    /// Every format.
     All,
-    /// In every form but protobuf, which holds ids of a server as bytes.
+    /// All but protobuf, which contains server IDs in binary.
     Text,
 }
 
-/// One line.
+/// One command line.
 #[derive(Debug)]
 pub(super) struct Case {
     pub section: &'static str,
@@ -20,7 +20,7 @@ pub(super) struct Case {
     pub stdin: &'static str,
     /// Sizes, times and ids may differ between two servers: numbers are left out.
     pub loose: bool,
-    /// Why the two may differ; nothing: they may not.
+    /// The reason for an expected difference, if any.
     pub differs: Option<&'static str>,
 }
 
@@ -61,7 +61,7 @@ const LOCKS_AND_ELECTIONS: &str = "Locks and elections";
 const USERS_AND_ROLES: &str = "Users and roles";
 const THE_REST: &str = "The rest";
 
-/// In order: later lines see what earlier ones did.
+/// Order matters: cases share server state.
 pub(super) const CASES: &[Case] = &[
     Case::new(KEYS, "put greeting hello").all(),
     Case::new(KEYS, "put greeting hallo --prev-kv").all(),
@@ -298,7 +298,7 @@ pub(super) const CASES: &[Case] = &[
     Case::new(THE_REST, "version").loose(),
 ];
 
-/// What stands in front of the table.
+/// The text before the table.
 pub(super) const INTRODUCTION: &str = "\
 # conclavectl
 

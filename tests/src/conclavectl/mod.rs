@@ -1,8 +1,7 @@
-//! `conclavectl` and the real `etcdctl`, given the same lines: what they print, and how they end.
+//! Compares the output and exit codes of `conclavectl` and the real `etcdctl`.
 //!
-//! Each tool has a server of its own, and both servers are given the same history, so that a command which changes
-//! something is run once on each. The result is a table ([`document`]) that stands in `docs/conclavectl.md`; whatever
-//! differs stands there with its reason, and a difference without one is a failure.
+//! Each tool has its own server with the same history, so a mutating command runs once on each. The result is the table
+//! in `docs/conclavectl.md` ([`document`]). A difference without a documented reason is a failure.
 
 mod cases;
 
@@ -16,13 +15,13 @@ use crate::{
 };
 use cases::{CASES, Case, Forms, INTRODUCTION};
 
-/// What became of one line on one kind of server.
+/// The result of one case on one kind of server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Same,
-    /// And why it may.
+    /// An expected difference and its reason.
     Differs(&'static str),
-    /// Without a reason: etcdctl's, ours, in one form.
+    /// An unexpected difference in one output format.
     Broken {
         form: &'static str,
         theirs: String,
@@ -120,7 +119,7 @@ fn words(line: &str) -> Vec<String> {
     parts.collect()
 }
 
-/// All that must agree.
+/// Returns the normalized output, errors and exit code.
 fn describe(case: &Case, printed: &Printed) -> String {
     let name = |text: &str| text.replace("conclavectl", "etcdctl");
     let out = name(&printed.out);
@@ -128,7 +127,7 @@ fn describe(case: &Case, printed: &Printed) -> String {
     format!("exit code {:?}, {out:?}, {:?}", printed.code, printed.errors.iter().map(|e| name(e)).collect::<Vec<_>>())
 }
 
-/// Ids are random: what is left of one without its numbers is a few letters.
+/// Masks the hex letters that remain of random IDs after digits are masked.
 fn without_words_of_digits(text: &str) -> String {
     let hex = |word: &str| word.contains('#') && word.chars().all(|c| "#abcdef".contains(c));
     let parts = text.split_inclusive(|c: char| !(c.is_alphanumeric() || c == '#'));

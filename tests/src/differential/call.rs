@@ -1,4 +1,4 @@
-//! Sends one operation to one server and brings the reply into the form that is compared.
+//! Sends an operation to one server and normalizes the reply.
 
 use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
@@ -8,10 +8,10 @@ use crate::client::Client;
 
 /// Not one of the script's lease ids.
 const SHORT_LEASE: i64 = 200;
-/// A member that the alarms are said to be of; it need not exist.
+/// The member ID used in alarms. It need not exist.
 const ALARMED: u64 = 7;
 
-/// A reply without what may differ between two servers that agree.
+/// A reply without the fields that may legitimately differ.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Reply {
     Range(pb::RangeResponse),
@@ -34,7 +34,7 @@ pub(super) enum Reply {
         code: tonic::Code,
         message: String,
     },
-    /// What no server may answer, whatever the other one says.
+    /// A reply that is invalid from any server.
     Broken(String),
 }
 
@@ -65,7 +65,7 @@ impl Reply {
     }
 }
 
-/// Zeroes ids and term; says whether they were there, for a header without them is a difference too.
+/// Reduces IDs and term to 0 or 1, so that only their presence is compared.
 pub(super) fn neutral(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         header.cluster_id = u64::from(header.cluster_id != 0);
@@ -113,7 +113,7 @@ pub(super) async fn call(client: &mut Client, op: &Op) -> Reply {
     }
 }
 
-/// An alarm is raised, looked at, and taken back, with calls in between.
+/// Raises an alarm, runs `ops`, then queries and clears the alarm.
 async fn alarmed(client: &mut Client, kind: i32, ops: &[Op]) -> Reply {
     let request = |action| pb::AlarmRequest { action, member_id: ALARMED, alarm: kind };
     let mut steps = vec![reply!(Alarm, client.maintenance.alarm(request(AlarmAction::Activate.into())))];
@@ -129,7 +129,7 @@ async fn alarmed(client: &mut Client, kind: i32, ops: &[Op]) -> Reply {
             raft_index: 0,
             raft_term: 0,
             raft_applied_index: 0,
-            // Go's protobuf puts one space or two between fields, so that nobody relies on it.
+            // Go's protobuf deliberately varies the spacing between fields.
             errors: status.errors.iter().map(|error| error.split_whitespace().collect::<Vec<_>>().join(" ")).collect(),
             ..status
         }),
@@ -139,7 +139,7 @@ async fn alarmed(client: &mut Client, kind: i32, ops: &[Op]) -> Reply {
     Reply::Steps(steps)
 }
 
-/// Merges the parts as a client would, and checks what must hold of them.
+/// Validates the stream's parts and merges them as a client would.
 async fn range_stream(client: &mut Client, request: pb::RangeRequest) -> Reply {
     let mut parts = match client.kv.range_stream(request).await {
         Ok(parts) => parts.into_inner(),
@@ -179,7 +179,7 @@ async fn keep_alive(client: &mut Client, id: i64) -> Reply {
     }
 }
 
-/// The remaining time is a matter of time: checked against the granted one, then forgotten. Keys come in any order.
+/// Checks the timing-dependent remaining TTL against the grant and keeps only its sign. Sorts the keys.
 async fn time_to_live(client: &mut Client, request: pb::LeaseTimeToLiveRequest) -> Reply {
     match client.lease.lease_time_to_live(request).await.map(Response::into_inner) {
         Ok(mut response) => {

@@ -1,5 +1,5 @@
-//! How often each option, error text and shape occurred. What [`REQUIRED`] lists and a run never met is a failure: a
-//! script that stopped to ask a question would otherwise look like a server that answers it well.
+//! Counts the options, errors and request shapes that occurred. A run fails if it misses an entry of [`REQUIRED`], so
+//! that lost coverage cannot pass as success.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use conclave_proto::{
 
 use super::{call::Reply, script::Op};
 
-/// Everything that a run must have met.
+/// The cases that a run must cover.
 const REQUIRED: &[&str] = &[
     // Range and RangeStream, each with each option.
     "range",
@@ -212,7 +212,7 @@ impl Coverage {
         }
     }
 
-    /// What was never met.
+    /// Returns the required cases that never occurred.
     pub(super) fn missing(&self) -> Vec<&'static str> {
         REQUIRED.iter().copied().filter(|name| !self.counts.contains_key(*name)).collect()
     }

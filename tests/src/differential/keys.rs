@@ -1,12 +1,12 @@
-//! The key space that scripts play in: few keys, in awkward places.
+//! A small key space with edge-case keys.
 
 use bytes::Bytes;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-/// Ordinary keys. Together with the awkward ones below 200, so that a script meets each many times.
+/// Number of ordinary keys. The total stays below 200, so that each is used often.
 const ORDINARY: usize = 120;
-/// The first so many are drawn half of the time.
+/// Number of hot keys, which get half of the draws.
 const HOT: usize = 16;
 
 /// Keys where an encoding, a prefix rule or a comparison could slip.

@@ -1,23 +1,23 @@
-//! The same random script against two servers, every reply compared field by field.
+//! Runs one random script against two servers and compares every reply.
 //!
-//! One of the two is the real etcd, so that what it answers *is* the specification: nothing here knows what is right.
-//! Put, DeleteRange, Txn (nested), Range, RangeStream, Compact, Watch, Lease and HashKV, valid and invalid, over at most
-//! 200 distinct keys, so that they collide. What may differ is set to zero before the comparison: member and cluster
-//! ids, terms, and the remaining time of a lease; and the order of keys that a sort holds for equal ([`ties`]).
+//! One server is the real etcd, whose replies *are* the specification. The script sends valid and invalid Put,
+//! DeleteRange, nested Txn, Range, RangeStream, Compact, Watch, Lease and HashKV requests over at most 200 keys, so
+//! that they collide. Member and cluster IDs, terms, remaining lease TTLs and the order of sort [`ties`] are
+//! normalized.
 //!
-//! Users and their rights have a script of their own, in which many call ([`users`]).
+//! Users and permissions have a separate script with several callers ([`users`]).
 //!
 //! *Invariants.*
-//! - One request is under way at a time, and watchers are settled before anything whose outcome would depend on how far
-//!   they are (a compaction, a cancel), so that a difference is never a matter of timing ([`watch`]).
-//! - Every option, error text and shape that [`coverage`] lists must have occurred, or the run fails.
-//! - Each [`mutation`] of the second server's replies must make the run fail: a test in `tests/differential.rs`.
 //!
-//! *Life of an operation.* [`script`] draws it from the seed and from what earlier replies taught it (revisions, watch
-//! ids); [`call`] sends it to both; [`coverage`] counts it; a difference ends the run with both replies, the last
-//! operations and the seed.
+//! - One request is in flight at a time, and watchers catch up before a compaction or cancel, so timing never causes a
+//!   difference ([`watch`]).
+//! - Every case that [`coverage`] lists must occur, or the run fails.
+//! - Each [`mutation`] of the second server's replies must fail the run (`tests/differential.rs`).
 //!
-//! *Not here.* Load, crashes, several clients at once: a difference could not be blamed on anything there.
+//! [`script`] generates each operation from the seed and earlier replies (revisions, watch IDs), [`call`] sends it, and
+//! [`coverage`] counts it. A difference ends the run and reports both replies, the last operations and the seed.
+//!
+//! Load, crashes and concurrent clients are out of scope, because their differences could not be attributed.
 
 mod call;
 mod coverage;

@@ -1,4 +1,4 @@
-//! Wrong replies, planted to see that they are found.
+//! Corrupts replies to check that the comparison detects it.
 
 use bytes::Bytes;
 use conclave_proto::{etcdserverpb as pb, mvccpb};
@@ -39,7 +39,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Self; 26] = [
         Self::HeaderRevision,
         Self::HeaderMember,
@@ -117,7 +117,7 @@ impl Planted {
     }
 }
 
-/// Makes the change if the reply has a place for it.
+/// Applies the mutation if it fits this reply.
 fn in_reply(mutation: Mutation, reply: &mut Reply) -> Option<()> {
     match (mutation, reply) {
         (Mutation::HeaderRevision, Reply::Put(r)) => r.header.as_mut()?.revision -= 1,
@@ -145,7 +145,7 @@ fn in_reply(mutation: Mutation, reply: &mut Reply) -> Option<()> {
     Some(())
 }
 
-/// Differing in all that a range can be sorted by, so that their order is never a matter of chance.
+/// Returns whether the keys differ in every sort target, so that their order is deterministic.
 fn unlike(a: &mvccpb::KeyValue, b: &mvccpb::KeyValue) -> bool {
     a.version != b.version
         && a.create_revision != b.create_revision

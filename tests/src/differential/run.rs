@@ -19,11 +19,11 @@ use super::{
 };
 use crate::client::{Client, in_time};
 
-/// What both servers must be started with, so that periodic progress comes within a run.
+/// Flags for both servers, so that progress notifications occur within a run.
 pub const FLAGS: [&str; 1] = ["--watch-progress-notify-interval=300ms"];
 /// Operations that a difference is reported with.
 const HISTORY: usize = 25;
-/// An operation is cut to so many characters in a report.
+/// Maximum characters per operation in a report.
 const SHOWN: usize = 600;
 /// Hashes that etcd keeps (`hashStorageMaxSize`).
 const HASHES: usize = 10;
@@ -31,19 +31,18 @@ const HASHES: usize = 10;
 /// One run.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The two servers; the first one is right.
+    /// The two servers; the first is the reference.
     pub urls: [String; 2],
     pub seed: u64,
-    /// Operations drawn; those that settle watchers come on top.
+    /// Operations to generate, excluding those that settle watchers.
     pub ops: u64,
-    /// A wrong reply to plant, to see that it is found.
+    /// A mutation that the run should detect.
     pub mutation: Option<Mutation>,
-    /// Whether the script must meet all that is required. Chance leaves something out of a short one, so this is asked of
-    /// long ones, and of those whose seed is known to.
+    /// Whether full coverage is required. Use for long runs, or seeds known to reach it.
     pub complete: bool,
 }
 
-/// What a run without a difference has to tell.
+/// Statistics of a successful run.
 #[derive(Debug)]
 pub struct Summary {
     /// How often each option, error and shape occurred.
@@ -91,7 +90,7 @@ impl Difference {
     }
 }
 
-/// The two servers and what is known of them.
+/// The two servers and their known state.
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) urls: [String; 2],
@@ -123,7 +122,7 @@ impl Pair {
         })
     }
 
-    /// Remembers what was done, for the report of a difference.
+    /// Records an operation for failure reports.
     pub(super) fn note(&mut self, what: String) {
         if self.history.len() == HISTORY {
             self.history.pop_front();
@@ -168,10 +167,10 @@ fn shortened(text: &str, most: usize) -> String {
     }
 }
 
-/// Runs one script against two servers that hold the same.
+/// Runs one script against two servers with equal contents.
 ///
 /// # Errors
-/// On a [`Difference`], with the seed and the last operations; when something was never covered; when a server fails.
+/// Fails on a [`Difference`] (with the seed and last operations), missing coverage or a server failure.
 pub async fn run(config: &Config) -> Result<Summary> {
     let started = Instant::now();
     let mut pair = Pair::connect(config).await?;
@@ -206,8 +205,8 @@ async fn step(pair: &mut Pair, streams: &mut Streams, op: &Op) -> Result<()> {
             streams.settle(pair).await?;
             pair.call(op).await.map(drop)
         }
-        // What etcd answers is what it found before that compaction; once a later one drops it from its list, it is what
-        // Conclave answers at once. A compaction at revision 0 so gives its hash for that of the current revision.
+        // etcd returns a hash cached before that compaction, and matches Conclave only after it is evicted. After a
+        // compaction at revision 0, it even returns that hash for the current revision.
         Op::HashKv(r) if pair.hashed.contains(&r.revision) => {
             pair.coverage.count("hash_kv.kept");
             Ok(())

@@ -1,4 +1,4 @@
-//! Draws operations from a seed and from what the replies so far taught.
+//! Generates operations from a seed and earlier replies.
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{
@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::keys::Keys;
 
-/// Lease ids come from a small set, so that grants collide and revokes meet what exists.
+/// Few lease IDs, so that grants collide and revokes hit existing leases.
 const LEASES: i64 = 12;
 /// Watch streams open at a time.
 pub(super) const STREAMS: usize = 3;
@@ -21,7 +21,7 @@ pub(super) const WATCHERS: usize = 6;
 const TTL_TOO_LARGE: i64 = 9_000_000_001;
 /// etcd's default for `--max-request-bytes`.
 const MAX_REQUEST: usize = 1_572_864;
-/// What a transport lets through beyond that.
+/// Extra bytes that the transport accepts.
 const OVERHEAD: usize = 512 << 10;
 
 /// One step of a script.
@@ -44,7 +44,7 @@ pub(super) enum Op {
         key: Bytes,
     },
     BadClientVersion(pb::PutRequest),
-    /// These while an alarm of this type stands.
+    /// Runs `ops` while an alarm is active.
     Alarmed {
         kind: i32,
         ops: Vec<Op>,
@@ -76,7 +76,7 @@ pub(super) enum WatchOp {
     Wide {
         fragment: bool,
     },
-    /// A lease runs out, and its keys go.
+    /// Lets a lease with keys expire.
     Expire,
 }
 
@@ -85,7 +85,7 @@ pub(super) enum WatchOp {
 pub(super) struct Script {
     pub(super) rng: ChaCha8Rng,
     pub(super) keys: Keys,
-    /// The store's revision, as the last header said.
+    /// The revision in the last response header.
     pub(super) revision: i64,
     /// The last compaction that was accepted.
     pub(super) compacted: i64,
@@ -99,7 +99,7 @@ impl Script {
         Self { rng, keys: Keys::new(), revision: 1, compacted: -1, expiries: 2 }
     }
 
-    /// The next operation. `watchers` tells how many watchers each open stream has.
+    /// Generates the next operation. `watchers` lists each open stream's watch IDs.
     pub(super) fn next(&mut self, watchers: &[Option<Vec<i64>>; STREAMS]) -> Op {
         match self.rng.random_range(0..10_000) {
             0..2200 => Op::Range(self.range()),
@@ -156,9 +156,8 @@ impl Script {
         r
     }
 
-    /// Mostly without the options that a stream refuses. A sort target without an order is not refused by etcd, but each
-    /// chunk is sorted for itself and the next one starts behind the last key *of that order*, so that keys come twice or
-    /// never: that is not asked for.
+    /// Generates a RangeStream request, usually with supported options only. Avoids a sort target without an order:
+    /// etcd sorts each chunk separately and resumes after its last *sorted* key, which repeats or skips keys.
     fn stream_range(&mut self) -> pb::RangeRequest {
         let mut r = self.range();
         if r.sort_order() == SortOrder::None {
@@ -171,7 +170,7 @@ impl Script {
         pb::RangeRequest { key, range_end, limit, revision, serializable, keys_only, count_only, ..Default::default() }
     }
 
-    /// A revision to read at: mostly the current one, else any, the edges of what is allowed among them.
+    /// Picks a read revision: usually the current one, otherwise a random or boundary value.
     fn read_revision(&mut self) -> i64 {
         let oldest = self.compacted.max(1);
         match self.rng.random_range(0..200) {
@@ -220,14 +219,14 @@ impl Script {
             60..98 => self.rng.random_range(1..48),
             _ => self.rng.random_range(48..8192),
         };
-        // Few distinct bytes, so that values and comparisons of values meet.
+        // Use few distinct bytes, so that value comparisons can match.
         (0..len).map(|_| self.rng.random_range(b'a'..b'd')).collect()
     }
 
     pub(super) fn delete_range(&mut self) -> pb::DeleteRangeRequest {
         let key = self.keys.key_or_empty(&mut self.rng);
         let mut range_end = self.keys.range_end(&mut self.rng, &key);
-        // A deletion of everything is good now and then; more often there would be nothing left to look at.
+        // Keep unbounded deletes rare, or the store would usually be empty.
         if range_end == b"\0"[..] && self.rng.random_bool(0.9) {
             range_end = Bytes::new();
         }
@@ -242,7 +241,7 @@ impl Script {
             2 => self.compacted - 1,
             3 => self.revision,
             4 => 0,
-            // Not far ahead, so that reads at past revisions keep a past.
+            // Leave history for reads at past revisions.
             _ => self.rng.random_range(oldest..=oldest + (self.revision - oldest).max(0) / 2),
         };
         pb::CompactionRequest { revision, physical: self.rng.random_bool(0.5) }
@@ -335,7 +334,7 @@ impl Script {
             2..4 => r.filters.push(FilterType::Nodelete.into()),
             4 => {
                 r.filters.extend([i32::from(FilterType::Noput), FilterType::Nodelete.into()]);
-                // Nothing will ever show how far it is, so it must not have to catch up.
+                // Its progress is not observable, so it must not need to catch up.
                 r.start_revision = 0;
             }
             _ => {}

@@ -1,8 +1,8 @@
-//! The one order that etcd leaves to chance: keys that are equal in what a range is sorted by.
+//! Normalizes sort ties, whose order etcd leaves unspecified.
 //!
-//! etcd 3.7.1 sorts by Go's `sort.Sort`, which keeps the order of equal elements up to twelve of them and shuffles them
-//! beyond. Conclave keeps them ordered by key. Here both are brought into the order of keys; and where a limit cuts
-//! through equal keys, which of them are left is forgotten, but not how many they are and what they are sorted by.
+//! etcd 3.7.1 uses Go's `sort.Sort`, which is stable only up to twelve elements. Conclave orders ties by key, and this
+//! module does so for both replies. Where a limit cuts through a tie, only the count and sort value of those keys are
+//! compared.
 
 use conclave_proto::{
     etcdserverpb::{
@@ -16,10 +16,10 @@ use conclave_proto::{
 
 use super::{call::Reply, script::Op};
 
-/// Up to so many elements Go sorts by insertion, which is stable (`sort.Sort`, Go 1.19 and later).
+/// Up to this length, Go's `sort.Sort` uses stable insertion sort (Go 1.19 and later).
 const STABLE: i64 = 12;
 
-/// The reply with equal keys in the order of keys.
+/// Returns the reply with ties ordered by key.
 pub(super) fn ordered(op: &Op, reply: &Reply) -> Reply {
     let mut reply = reply.clone();
     match (op, &mut reply) {
@@ -43,7 +43,7 @@ fn order_txn(asked: &pb::TxnRequest, done: &mut pb::TxnResponse) {
 
 fn order(asked: &pb::RangeRequest, found: &mut pb::RangeResponse) {
     let target = asked.sort_target();
-    // Filters are not part of the count, so it is at least what was sorted. Keys are never equal.
+    // The count ignores filters, so it is an upper bound on the sorted length. Keys never tie.
     if target == SortTarget::Key || found.count <= STABLE {
         return;
     }
@@ -52,7 +52,7 @@ fn order(asked: &pb::RangeRequest, found: &mut pb::RangeResponse) {
         SortTarget::Version => a.version == b.version,
         SortTarget::Create => a.create_revision == b.create_revision,
         SortTarget::Mod => a.mod_revision == b.mod_revision,
-        // Without values in the reply nothing tells which were equal.
+        // Without values, ties cannot be identified.
         SortTarget::Value => asked.keys_only || a.value == b.value,
     };
     // Without an order and without a bound on revisions, the limit is applied to keys in their own order, before they are
@@ -68,7 +68,7 @@ fn order(asked: &pb::RangeRequest, found: &mut pb::RangeResponse) {
     }
 }
 
-/// Leaves what the keys were sorted by.
+/// Clears all fields except the sort target.
 fn forget(kv: &mut KeyValue, target: SortTarget) {
     let KeyValue { create_revision, mod_revision, version, value, .. } = std::mem::take(kv);
     match target {

@@ -56,12 +56,12 @@ impl Script {
         }
     }
 
-    /// Mostly compares with what may well hold, so that both branches are taken.
+    /// Generates a comparison that often holds, so that both branches run.
     fn compare(&mut self) -> pb::Compare {
         let key = self.keys.key_or_empty(&mut self.rng);
         let range_end =
             if self.rng.random_bool(0.15) { self.keys.range_end(&mut self.rng, &key) } else { bytes::Bytes::new() };
-        // One in a hundred is outside of the enum: etcd takes every comparison of unknown kind for true.
+        // 1% use an unknown operator, which etcd evaluates as true.
         let result = if self.rng.random_bool(0.01) { 7 } else { self.rng.random_range(0..4) };
         let target = self.rng.random_range(0..5);
         let revision = self.rng.random_range(0..=self.revision);
@@ -80,7 +80,7 @@ impl Script {
         pb::Compare { result, target, key, target_union, range_end }
     }
 
-    /// One operation too many, at the top or one level down, where the budget is what the level above left.
+    /// Exceeds the operation limit, at the top level or in a nested transaction, which gets the remaining budget.
     fn wide_txn(&mut self) -> pb::TxnRequest {
         let get = pb::RequestOp { request: Some(Request::RequestRange(self.range())) };
         if self.rng.random_bool(0.5) {
@@ -103,9 +103,8 @@ impl Script {
     }
 }
 
-/// etcd's check for keys that are changed twice does not see a deletion of everything from a key on. What follows it may
-/// so put a key that is gone, and a put that ignores the value or the lease of a key that is gone makes etcd 3.7.1 panic:
-/// such transactions cannot be compared.
+/// Returns whether `txn` has an unbounded delete. etcd's duplicate key check misses those, so a later put may hit a
+/// deleted key. With `ignore_value` or `ignore_lease`, etcd 3.7.1 then panics.
 fn deletes_to_the_end(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestDeleteRange(delete)) => delete.range_end == b"\0"[..],

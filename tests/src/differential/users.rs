@@ -1,8 +1,7 @@
-//! A random script of users: they are made, changed and taken away, log in, and try what they may and may not do, with
-//! authentication on and off. As in the other script, etcd says what is right, and every reply is compared.
+//! Compares authentication with etcd's. A random script manages users, logs in, and sends allowed and forbidden
+//! requests, with authentication on and off.
 //!
-//! Few names, few passwords and few keys, so that everything meets everything: tokens of users that were deleted, roles that
-//! are gone, ranges that together make one.
+//! Few names, passwords and keys are used, to cover tokens of deleted users, deleted roles and adjacent ranges.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -19,14 +18,13 @@ use tonic::{Request, Response, Status};
 use super::{call::neutral, run::Difference};
 use crate::client::{Client, in_time};
 
-/// What both servers must be started with: passwords are hashed by the hundreds.
+/// Flags for both servers. Hundreds of passwords are hashed, so the cost is low.
 pub const FLAGS_FOR_USERS: [&str; 1] = ["--bcrypt-cost=4"];
 
 const USERS: [&str; 4] = ["root", "u1", "u2", "u3"];
 const ROLES: [&str; 4] = ["root", "r1", "r2", "r3"];
 const PASSWORDS: [&str; 2] = ["p1", "p2"];
-/// Each key has one end for permissions. A second one for the same key, and then the first one again, leaves etcd with two
-/// permissions for one range, of which neither replaces the other.
+/// One range end per key. Alternating between two ends would leave etcd with duplicate permissions for one range.
 const PERMISSIONS: [(&str, &str); 7] =
     [("a", "c"), ("b", ""), ("c", "e"), ("d", ""), ("e", "f"), ("f", "\0"), ("g", "a")];
 const ENDS: [&str; 7] = ["", "", "b", "c", "e", "f", "\0"];
@@ -36,11 +34,11 @@ type Told = Result<String, (tonic::Code, String)>;
 
 struct Side {
     client: Client,
-    /// What each user was given last.
+    /// Each user's latest token.
     tokens: BTreeMap<&'static str, String>,
 }
 
-/// One call, by whom, and what it is called in the count of a run.
+/// A call and its caller.
 struct Step {
     who: &'static str,
     call: Call,
@@ -142,7 +140,7 @@ impl Side {
         }
     }
 
-    /// Tokens are the server's own; that there is one is compared.
+    /// Logs in and stores the token. Its value is server-specific and is not compared.
     async fn login(&mut self, request: pb::AuthenticateRequest) -> Told {
         let who = USERS.into_iter().find(|user| *user == request.name);
         let mut token = String::new();
@@ -178,7 +176,7 @@ impl Script {
         self.one(&PERMISSIONS).0.into()
     }
 
-    /// One that holds something: whether an empty range is permitted depends, in etcd, on the order of the grants.
+    /// Picks a non-empty range. In etcd, access to an empty one depends on the order of grants.
     fn span(&mut self) -> (Bytes, Bytes) {
         let (key, end) = (self.key(), self.one(&ENDS));
         let holds = matches!(end, "" | "\0") || key < end.as_bytes();
@@ -186,7 +184,7 @@ impl Script {
     }
 
     fn next(&mut self) -> Step {
-        // Mostly root, or nothing would change any more once it is on.
+        // Root makes most management calls, or nothing would change with authentication on.
         let who = match self.0.random_range(0..20) {
             0 => "nobody",
             1 => "garbage",
@@ -260,7 +258,7 @@ impl Script {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.0.random_bool(0.3) }
     }
 
-    /// With something in it: etcd lets anybody do nothing.
+    /// Generates a non-empty transaction; etcd allows any caller an empty one.
     fn txn(&mut self, depth: u32) -> pb::TxnRequest {
         let request = match self.0.random_range(0..4) {
             0 => Op::RequestPut(self.put()),
@@ -294,10 +292,10 @@ impl Script {
     }
 }
 
-/// Runs so many steps against both; how often each answer came, by its first words.
+/// Runs `steps` calls against both servers and returns counts by outcome.
 ///
 /// # Errors
-/// The first difference, with the last steps.
+/// Returns the first difference, with the last steps.
 pub async fn run_users(urls: &[String; 2], seed: u64, steps: u64) -> Result<BTreeMap<String, u64>> {
     let mut script = Script(ChaCha8Rng::seed_from_u64(seed));
     let mut sides = [Side::new(&urls[0]).await?, Side::new(&urls[1]).await?];

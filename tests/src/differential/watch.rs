@@ -31,7 +31,7 @@ const WIDE_KEYS: usize = 6;
 /// Not one of the script's lease ids.
 const EXPIRING: i64 = 100;
 
-/// What one watcher has been sent by one server.
+/// The responses that one server sent to one watcher.
 #[derive(Debug, Default)]
 struct Log {
     request: pb::WatchCreateRequest,
@@ -40,7 +40,7 @@ struct Log {
     last: i64,
     /// The last response was a fragment with more to come.
     open_fragment: bool,
-    /// All events up to here were said to have been sent.
+    /// Revision of the last progress notification.
     progress: i64,
     canceled: Option<pb::WatchResponse>,
 }
@@ -51,7 +51,7 @@ struct Side {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: WatchResponses,
     logs: BTreeMap<i64, Log>,
-    /// The request whose answer is awaited: a server answers creations in order.
+    /// The pending create request. Servers respond to these in order.
     creating: Option<pb::WatchCreateRequest>,
     created: Vec<pb::WatchResponse>,
     progress: Vec<pb::WatchResponse>,
@@ -164,7 +164,7 @@ impl Side {
 struct Stream {
     sides: [Side; 2],
     live: BTreeMap<i64, pb::WatchCreateRequest>,
-    /// Watchers that a compaction canceled. etcd lets them hold back every later progress answer of their stream.
+    /// Watchers canceled by compaction. In etcd they block all later progress responses on their stream.
     compacted: BTreeSet<i64>,
 }
 
@@ -254,7 +254,7 @@ impl Stream {
 
     async fn cancel(&mut self, pair: &mut Pair, id: i64) -> Result<()> {
         if self.compacted.contains(&id) {
-            // etcd acknowledges a second time what it has canceled itself: no client asks for that.
+            // etcd would acknowledge a watch that it already canceled, which no client relies on.
             return Ok(());
         }
         pair.note(format!("watch cancel {id}"));
@@ -374,8 +374,8 @@ impl Streams {
         Ok(())
     }
 
-    /// Asks where etcd does not answer: without a watcher, or with one that starts in the future. An answer would show as
-    /// one progress response too many at the next settling.
+    /// Requests progress where etcd does not respond: with no watcher, or one that starts in the future. A response
+    /// would be detected at the next settling.
     async fn unanswered_progress(&mut self, pair: &mut Pair, n: usize) -> Result<()> {
         let revision = pair.revision;
         let stream = self.stream(pair, n).await?;
@@ -388,8 +388,8 @@ impl Streams {
         if stream.live.is_empty() || future {
             pair.coverage.count(if future { "watch.progress_future" } else { "watch.progress_empty" });
             stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await?;
-            // The request must have been looked at before the watcher's start comes: a cancel of nobody and a creation
-            // are handled after it.
+            // The request must be handled before the watcher's start revision is reached. A create and a cancel act as
+            // a barrier.
             let probe = pb::WatchCreateRequest { key: "fence".into(), watch_id: 77, ..Default::default() };
             stream.create(pair, probe).await?;
             stream.cancel(pair, 77).await?;
@@ -425,7 +425,7 @@ async fn wide(pair: &mut Pair, fragment: bool) -> Result<()> {
     Ok(())
 }
 
-/// A lease that nobody renews: its keys go in one revision, and only its keys.
+/// Lets a lease expire. Only its keys must be deleted, in one revision.
 async fn expire(pair: &mut Pair) -> Result<()> {
     let mut stream = Stream::open(pair).await?;
     let request = pb::WatchCreateRequest { key: "e/".into(), range_end: "e0".into(), ..Default::default() };

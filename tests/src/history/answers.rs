@@ -1,4 +1,4 @@
-//! Each answer against the state at its revision, each effect against what was asked.
+//! Checks responses against the state at their revision, and effects against requests.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
@@ -60,7 +60,7 @@ pub(super) fn judge(n: usize, op: &Op, truth: &Truth, authors: &mut Authors) -> 
     }
 }
 
-/// Where a write with a unique value took effect, unless it must not have.
+/// Returns the revision of a write. Fails if a rejected write took effect.
 fn made(op: &Op, put: Option<i64>) -> Result<Option<i64>, String> {
     if let (Outcome::Refused, Some(put)) = (&op.outcome, put) {
         return Err(format!("it was refused, and executed at {put}"));
@@ -99,10 +99,10 @@ fn judge_txn(n: usize, op: &Op, txn: &Txn, truth: &Truth, authors: &mut Authors)
     }
 }
 
-/// All of its changes and no other.
+/// Checks that the revision contains exactly the transaction's changes.
 fn txn_is_whole(txn: &Txn, made: i64, truth: &Truth) -> Verdict {
     let puts = txn.puts.iter().map(|(key, value)| (key, Some(value)));
-    // What does not exist is not deleted.
+    // Deleting a missing key produces no event.
     let delete = txn.delete.iter().filter(|key| truth.at(key, made - 1).is_some()).map(|key| (key, None));
     let expected: Vec<_> = puts.chain(delete).collect();
     let found: Vec<_> =

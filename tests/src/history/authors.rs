@@ -1,4 +1,4 @@
-//! Who made each revision.
+//! Attributes each revision to a request.
 
 use std::collections::BTreeMap;
 
@@ -34,11 +34,11 @@ impl Authors {
         }
     }
 
-    /// A delete has no value by which it is known. Revisions that nobody claimed must be deletes that were never answered;
-    /// each of these may stand for one revision that was not seen before it was called. Any delete that was called early
-    /// enough for a revision is so for all later ones too: taking them in order finds a match if there is one.
+    /// Matches unclaimed revisions to deletes with unknown outcome, which have no unique value to identify them. Each
+    /// delete may explain one revision that was not observed before its call. A delete early enough for one revision is
+    /// early enough for all later ones, so greedy matching suffices.
     ///
-    /// Leases that run out together are the one cause for several deletes in one revision that no request names.
+    /// Only lease expiry can delete several keys in an unclaimed revision.
     pub(super) fn attribute_lost_deletes(&mut self, ops: &[Op], truth: &Truth) -> Result<(), String> {
         let seen = first_seen(ops, self.of.len());
         let mut lost: BTreeMap<&Bytes, Vec<(Time, usize)>> = BTreeMap::new();
@@ -47,7 +47,7 @@ impl Authors {
                 lost.entry(key).or_default().push((op.called, n));
             }
         }
-        // The earliest is taken first, from the end.
+        // Sort descending, so that the earliest is popped first.
         lost.values_mut().for_each(|calls| calls.sort_unstable_by(|a, b| b.cmp(a)));
         for (place, revision) in (0..self.of.len()).zip(2..) {
             if self.of[place].is_some() {
@@ -69,7 +69,7 @@ impl Authors {
         Ok(())
     }
 
-    /// All of them.
+    /// Returns the request for each revision, checking that none is missing or repeated.
     pub(super) fn finish(self, truth: &Truth) -> Result<Vec<usize>, String> {
         let authors: Option<Vec<_>> = self.of.into_iter().collect();
         let authors = authors.ok_or_else(|| format!("a revision up to {} has no author", truth.last()))?;
@@ -85,7 +85,7 @@ fn is_leased((key, _): &After) -> bool {
     key.starts_with(LEASED.as_bytes())
 }
 
-/// For each revision the time at which the first answer that knows of it returned.
+/// Returns, per revision, when the first response at or above it arrived.
 fn first_seen(ops: &[Op], revisions: usize) -> Vec<Time> {
     let mut seen = vec![Time::MAX; revisions];
     for op in ops {

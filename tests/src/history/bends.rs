@@ -1,4 +1,4 @@
-//! Lies. Each takes a valid history and makes it one that no store can have made, or says that it finds nothing to bend.
+//! Mutations that make a valid history invalid. Each returns `None` if it does not apply.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
@@ -8,7 +8,7 @@ use super::{Answer, Call, Op, Outcome, model::Valid};
 
 type Bend = fn(&mut Valid, &mut dyn Rng) -> Option<()>;
 
-/// What is told, and how.
+/// The mutations, with descriptions.
 pub(super) const BENDS: &[(&str, Bend)] = &[
     ("an acknowledged write is lost", lost_write),
     ("the last acknowledged write is lost", lost_tail),
@@ -62,7 +62,7 @@ fn returned(op: &Op) -> Option<u64> {
     if let Outcome::Done { returned, .. } = op.outcome { Some(returned) } else { None }
 }
 
-/// It made its revision.
+/// Returns whether the request created a revision.
 fn wrote(op: &Op) -> bool {
     match &op.outcome {
         Outcome::Done { answer, .. } => matches!(
@@ -100,7 +100,7 @@ fn made(event: &Event) -> i64 {
     event.kv.as_ref().expect("events have one").mod_revision
 }
 
-/// Takes a revision out; what follows moves down, in answers too.
+/// Removes the events of an acknowledged write.
 fn lost_write(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     let n = pick(v, rng, wrote)?;
     let gone = done(&v.ops[n])?;
@@ -147,7 +147,7 @@ fn refused(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     Some(())
 }
 
-/// It saw what is true at a revision that had been passed when it was called.
+/// Makes a read return a revision that was already outdated at its call.
 fn stale(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     let floor = |op: &Op| {
         let strong = v.ops.iter().filter(|other| !matches!(other.call, Call::Read { linearizable: false, .. }));
@@ -187,7 +187,7 @@ fn past(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     Some(())
 }
 
-/// It returned before the author of its revision called.
+/// Makes a request return before the write of its revision was called.
 fn future(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     let n = pick(v, rng, |op| {
         !wrote(op) && done(op).is_some_and(|at| v.ops.iter().any(|w| wrote(w) && done(w) == Some(at)))
@@ -246,7 +246,7 @@ fn half(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     Some(())
 }
 
-/// A delete that nobody was told of could have been somebody else's, if another one was left without an answer.
+/// Returns false for a delete whose effect could be attributed to another delete with unknown outcome.
 fn is_known(v: &Valid, op: &Op) -> bool {
     let Call::Delete { key } = &op.call else { return true };
     let lost = |other: &Op| {
@@ -335,7 +335,7 @@ fn more(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     Some(())
 }
 
-/// What was put is put once more, as if it had been a request of its own.
+/// Repeats a put within the same revision.
 fn again(v: &mut Valid, rng: &mut dyn Rng) -> Option<()> {
     let from = rng.random_range(0..v.events.len());
     let place = (from..v.events.len()).find(|n| v.events[*n].r#type() == EventType::Put)?;

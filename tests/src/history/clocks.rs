@@ -1,8 +1,8 @@
-//! Real time: the order of revisions must be one in which things can have happened.
+//! Checks that revision order is consistent with real time.
 
 use super::{Call, Op, Outcome, Time};
 
-/// How many serializable reads were behind.
+/// Checks real-time order and returns the number of stale serializable reads.
 pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
     let floors = floors(ops);
     for (n, revision) in authors.iter().zip(2..) {
@@ -29,7 +29,7 @@ pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
     Ok(behind)
 }
 
-/// All but serializable reads take part in the one order.
+/// All requests except serializable reads are linearizable.
 fn is_strong(op: &Op) -> bool {
     !matches!(op.call, Call::Read { linearizable: false, .. })
 }

@@ -1,28 +1,28 @@
-//! Strict serializability of what clients of real processes saw, anchored in revisions.
+//! Checks client histories of real processes for strict serializability, using revisions.
 //!
-//! The general problem is exponential; here it is a sort. Every answer names the revision that it speaks of, so the order
-//! of the writes need not be searched: it is read off, and only has to be checked. What is judged:
+//! The general problem is exponential. Here every response carries its revision, so the write order is known and only
+//! needs checking. The inputs are:
 //!
-//! - *the truth*: all events from revision 1 on, as one watch told them. [`Truth::new`] refuses what no key space can have
-//!   done: a revision that is missing or split, a version or a create revision that does not follow from the one before;
-//! - *the history*: every request of every client with its call, its return and its answer, or that it will never be known.
+//! - The committed history: all events since revision 1, from one watch. [`Truth::new`] rejects missing or split
+//!   revisions, and inconsistent versions or create revisions.
+//! - The client history: each request's call time, return time and response, or an unknown outcome.
 //!
-//! *Invariants* that [`check`] holds them to:
+//! *Invariants* that [`check`] enforces:
 //!
-//! - each answer is what the state at its revision says; of a write, what it did to the state before (`answers`);
-//! - each revision was made by exactly one request, and each request made at most one: unique values are the proof, and a
-//!   delete without an answer may stand for at most one revision (`authors`);
-//! - a request that was refused made none; one without an answer made one or none;
-//! - in real time: a write has a higher revision than everything that was answered before it was called, a linearizable
-//!   read at least that revision, and nobody sees a revision before its author called (`clocks`). A serializable read may
-//!   be old; it is true at its revision all the same.
+//! - Each response matches the state at its revision; a write's response matches its effect on the previous state
+//!   (`answers`).
+//! - Exactly one request created each revision, and no request created two. Unique values prove this; a delete with
+//!   unknown outcome may explain at most one revision (`authors`).
+//! - A rejected request created no revision. A request with unknown outcome created at most one.
+//! - A write's revision exceeds that of every response before its call, and a linearizable read's is at least as high.
+//!   No revision is observed before its write was called (`clocks`). A serializable read may be stale, but must match
+//!   its revision.
 //!
-//! All of it is O(n log n): a million requests take seconds. The checker is tested itself, on histories that a model made
-//! (accepted) and on the same after one of three dozen lies (refused). [`windows`] is a second one, which does not look at
-//! revisions and shares nothing with it.
+//! The check is O(n log n): a million requests take seconds. Tests verify that it accepts a model's histories and
+//! rejects about three dozen mutations. [`windows`] is an independent checker that ignores revisions.
 //!
-//! *Not here*: how the history comes about ([`crate::chaos`]); the simulator, whose truth is the log itself and whose
-//! clients share one clock, judges in [`crate::sim::invariants`].
+//! [`crate::chaos`] produces the histories. The simulator instead checks against the log itself, in
+//! [`crate::sim::invariants`].
 
 mod answers;
 mod authors;
@@ -42,17 +42,17 @@ use conclave_proto::mvccpb::KeyValue;
 
 pub use truth::Truth;
 
-/// Keys that begin with this may be attached to leases, and go with them; no others.
+/// Only keys with this prefix may be attached to leases.
 pub const LEASED: &str = "l/";
 
 /// Nanoseconds of one monotonic clock that all clients share.
 pub type Time = u64;
 
-/// A request, and what became of it.
+/// A request and its outcome.
 #[derive(Clone, Debug)]
 pub struct Op {
     pub client: usize,
-    /// The member that was asked; only for the words of a violation.
+    /// The contacted member, for error messages only.
     pub member: usize,
     pub called: Time,
     pub call: Call,
@@ -66,12 +66,12 @@ pub enum Call {
         key: Bytes,
         value: Bytes,
     },
-    /// Of one key; asks for the previous key-value.
+    /// Deletes one key and requests the previous key-value.
     Delete {
         key: Bytes,
     },
     Txn(Txn),
-    /// Of the keys in `from..to`, or of one key if `to` is empty; of the past if `at` is not zero.
+    /// Reads `from..to`, or one key if `to` is empty. A non-zero `at` selects a past revision.
     Read {
         from: Bytes,
         to: Bytes,
@@ -85,7 +85,7 @@ pub enum Call {
 pub struct Txn {
     pub key: Bytes,
     pub mod_revision: i64,
-    /// At least one, each with a value that nobody else writes; keys differ from each other and from the deleted one.
+    /// At least one put. Values are globally unique; keys differ from each other and from `delete`.
     pub puts: Vec<(Bytes, Bytes)>,
     pub delete: Option<Bytes>,
 }
@@ -94,13 +94,13 @@ pub struct Txn {
 pub enum Outcome {
     Done {
         returned: Time,
-        /// Of the header.
+        /// The header's revision.
         revision: i64,
         answer: Answer,
     },
-    /// The server, or the lack of one, said that nothing was done.
+    /// The request is known to have had no effect.
     Refused,
-    /// Nobody will know; it may take effect at any later time, once.
+    /// The request may take effect at most once, at any later time.
     Unknown,
 }
 
@@ -112,7 +112,7 @@ pub enum Answer {
     Delete {
         prev: Option<KeyValue>,
     },
-    /// What the read of the other branch found.
+    /// `found` is the result of the failure branch's read.
     Txn {
         succeeded: bool,
         found: Option<KeyValue>,
@@ -122,18 +122,18 @@ pub enum Answer {
     },
 }
 
-/// What was looked at, so that a history in which nothing happened does not pass for a good one.
+/// Coverage counters, so that an empty history does not pass unnoticed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub done: usize,
     pub refused: usize,
     pub unknown: usize,
-    /// Of the unknown ones: those that did take effect.
+    /// Requests with unknown outcome that took effect.
     pub unknown_effective: usize,
     pub writes: usize,
     pub txns_failed: usize,
     pub reads: usize,
-    /// Serializable reads that were older than what had been answered.
+    /// Stale serializable reads.
     pub reads_behind: usize,
 }
 
@@ -150,10 +150,10 @@ impl Summary {
     }
 }
 
-/// Judges a history by the truth.
+/// Checks a client history against the committed history.
 ///
 /// # Errors
-/// The first violation that was found, in words.
+/// Describes the first violation.
 pub fn check(ops: &[Op], truth: &Truth) -> Result<Summary, String> {
     let mut authors = authors::Authors::new(truth);
     for (n, op) in ops.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A store that is right by construction, with clients whose requests overlap: valid histories for the tests.
+//! A model store with concurrent clients that generates valid histories for tests.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(super) struct Valid {
 
 #[derive(Default)]
 struct Store {
-    /// After each revision from 1 on.
+    /// The state at each revision, starting at 1.
     states: Vec<BTreeMap<Bytes, KeyValue>>,
     events: Vec<Event>,
 }
@@ -35,7 +35,7 @@ impl Store {
         self.states.last().expect("revision 1 is there from the start")
     }
 
-    /// One revision: puts, and a delete of what exists.
+    /// Applies puts and an optional delete as one revision.
     fn change(&mut self, puts: &[(Bytes, Bytes)], delete: Option<&Bytes>) {
         let (made, mut state) = (self.revision() + 1, self.now().clone());
         for (key, value) in puts {

@@ -14,7 +14,7 @@ use super::{
 
 /// Valid histories that must be accepted.
 const HISTORIES: u64 = 10_000;
-/// Of these every so many is bent in each way.
+/// One in this many histories gets every mutation.
 const BENT_ONE_IN: u64 = 10;
 
 fn judge(history: &Valid) -> Result<Summary, String> {
@@ -55,7 +55,7 @@ fn a_long_history_takes_a_moment() {
     judge(&history).expect("it is valid");
 }
 
-/// Two keys are put, and go in one revision that no request names.
+/// Builds a history where two keys are deleted in one unclaimed revision.
 fn gone_together(prefix: &str) -> Valid {
     let (mut events, mut ops) = (Vec::new(), Vec::new());
     for (n, revision) in (2..4).enumerate() {

@@ -1,4 +1,4 @@
-//! What the key space was at every revision, from the events that made it so.
+//! The committed history: the key space at every revision, rebuilt from events.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub(super) type After = (Bytes, Option<KeyValue>);
 /// Every version of every key.
 #[derive(Clone, Debug, Default)]
 pub struct Truth {
-    /// Of revision 2 and those that follow: what changed.
+    /// The changes of each revision, starting at 2.
     revisions: Vec<Vec<After>>,
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     /// Where each value was put.
@@ -22,10 +22,10 @@ pub struct Truth {
 }
 
 impl Truth {
-    /// From all events since revision 1, with their pre-images.
+    /// Builds the history from all events since revision 1, with previous values.
     ///
     /// # Errors
-    /// If no key space can have done this.
+    /// Fails if the events are inconsistent.
     pub fn new(events: &[Event]) -> Result<Self, String> {
         let mut truth = Self::default();
         for event in events {
@@ -74,7 +74,7 @@ impl Truth {
         FRESH + i64::try_from(self.revisions.len()).expect("fewer than 2^63")
     }
 
-    /// What was changed at a revision; nothing at one that is not there.
+    /// Returns a revision's changes, or none if it does not exist.
     pub(super) fn changes(&self, revision: i64) -> &[After] {
         let place = usize::try_from(revision - FRESH - 1).ok();
         place.and_then(|place| self.revisions.get(place)).map_or(&[], Vec::as_slice)
@@ -114,7 +114,7 @@ fn state(versions: &[(i64, Option<KeyValue>)], revision: i64) -> Option<&KeyValu
     versions[..newer].last().and_then(|(_, kv)| kv.as_ref())
 }
 
-/// Refuses with words, unless it is so.
+/// Returns the error from `why` unless `so` is true.
 pub(super) fn must(so: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if so { Ok(()) } else { Err(why()) }
 }

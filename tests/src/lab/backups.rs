@@ -1,4 +1,4 @@
-//! Backups to a disk of the lab, by themselves and by a schedule, and clusters that begin with one.
+//! Tests manual and scheduled backups to a volume, and restores from them.
 
 use std::time::Instant;
 
@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use super::{Subject, subject::BOUND, trials::reads};
 use crate::client::Client as Etcd;
 
-/// What is added to the revisions of a cluster that is restored.
+/// The revision bump of a restore.
 const BUMP: i64 = 1_000_000_000;
 
-/// The claim of a disk for backups.
+/// Creates a volume claim for backups.
 async fn disk(subject: &Subject, name: &str) -> Result<()> {
     let claim: PersistentVolumeClaim = serde_json::from_value(json!({
         "metadata": { "name": name },
@@ -28,7 +28,7 @@ async fn disk(subject: &Subject, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Asks for a backup, and waits until it is there.
+/// Requests a backup and waits for it to succeed.
 async fn take(subject: &Subject, backups: &Api<ConclaveBackup>, meta: &Value) -> Result<BackupStatus> {
     let spec = json!({ "cluster": subject.name, "place": { "claim": "backups" } });
     let asked: ConclaveBackup = serde_json::from_value(json!({
@@ -43,10 +43,10 @@ async fn take(subject: &Subject, backups: &Api<ConclaveBackup>, meta: &Value) ->
     Ok(status)
 }
 
-/// A schedule takes one when a minute is full, and lets go what is shown of older ones.
+/// Checks that a schedule takes a backup on the minute and prunes older backup objects.
 ///
 /// # Errors
-/// If it does not.
+/// Fails on timeout.
 pub(super) async fn schedule(client: &Client, namespace: &str, subject: &Subject) -> Result<()> {
     let began = Instant::now();
     disk(subject, "backups").await?;
@@ -79,13 +79,12 @@ pub(super) async fn schedule(client: &Client, namespace: &str, subject: &Subject
     Ok(())
 }
 
-/// A cluster is backed up and deleted with all its disks. Another one begins with what it held, and one whose backup is missing
-/// says so.
+/// Backs up a cluster, deletes it with its volumes, and restores it. Also checks that a missing backup is reported.
 ///
 /// # Errors
-/// If something is lost, or begins with nothing.
+/// Fails if data is lost or a cluster starts empty.
 pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
-    // Clients of the lab ask without certificates; backups of a cluster that wants them are taken where charts are tried.
+    // Lab clients have no certificates. The chart tests cover backups with TLS.
     let spec = |more: Value| {
         let mut spec = json!({ "version": env!("CARGO_PKG_VERSION"), "tls": { "mode": "Disabled" } });
         spec.as_object_mut().expect("it is one").extend(more.as_object().cloned().unwrap_or_default());

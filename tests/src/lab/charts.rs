@@ -1,4 +1,4 @@
-//! Operator and cluster by their charts, with no more rights than the chart gives.
+//! Installs the operator and a cluster with Helm, using only the chart's permissions.
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +28,7 @@ use crate::process::root;
 
 const BOUND: Duration = Duration::from_secs(300);
 const OPERATOR: &str = "conclave-system";
-/// While the operator renews its lease so often, it looks at every cluster at least twice.
+/// The operator reconciles every cluster at least twice during this many lease renewals.
 const RENEWALS: usize = 8;
 
 /// Group, resource and verb.
@@ -40,10 +40,10 @@ pub(super) fn helm(arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// From nothing to a cluster that answers, through changes that need every right, and away again.
+/// Installs a cluster, exercises every permission, and uninstalls it.
 ///
 /// # Errors
-/// If something does not come about, a right was missing, or one is granted that nobody uses.
+/// Fails if a step fails, or a permission is missing or unused.
 pub async fn install(client: &Client, state: &Path) -> Result<()> {
     for namespace in [OPERATOR, "shop"] {
         restricted(client, namespace).await?;
@@ -80,7 +80,7 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
         .await?;
     resize(&subject).await?;
     users::come_and_go(client, "shop", &subject).await?;
-    // Which needs rights too, by now.
+    // Authentication is now on, so backups need permissions too.
     backups::schedule(client, "shop", &subject).await?;
     subject.change(json!({ "replicas": 1, "storage": { "size": "9Gi" } })).await?;
     subject.settled(BOUND).await?;
@@ -104,7 +104,7 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     helm(&["uninstall", "conclave", "--namespace", OPERATOR])
 }
 
-/// Members get other resources, and none is restarted for it.
+/// Changes the members' resources and checks that no Pod is replaced.
 async fn resize(subject: &Subject) -> Result<()> {
     let pods = async || {
         let pods = subject.members().await?.into_iter();
@@ -123,7 +123,7 @@ async fn resize(subject: &Subject) -> Result<()> {
     Ok(())
 }
 
-/// A namespace in which the API server refuses every Pod that asks for more than the strictest of its profiles allows.
+/// Creates a namespace that enforces the `restricted` Pod Security profile.
 pub(super) async fn restricted(client: &Client, name: &str) -> Result<()> {
     let namespace = serde_json::from_value(json!({
         "metadata": { "name": name, "labels": { "pod-security.kubernetes.io/enforce": "restricted" } },
@@ -132,7 +132,7 @@ pub(super) async fn restricted(client: &Client, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the API server noted of the operator's calls.
+/// Reads the audit log of the operator's requests.
 fn log(state: &Path) -> Result<Vec<Value>> {
     let text = fs::read_to_string(state.join("logs/audit.jsonl"))?;
     text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
@@ -149,21 +149,21 @@ fn renewals(log: &[Value]) -> usize {
     log.iter().filter_map(right).filter(|(_, resource, verb)| resource == "leases" && verb == "update").count()
 }
 
-/// All but renewals of the lease.
+/// Returns all writes except lease renewals.
 fn writes(log: &[Value]) -> Vec<Right> {
     let writes = ["create", "update", "patch", "delete"];
     let calls = log.iter().filter_map(right);
     calls.filter(|(_, resource, verb)| resource != "leases" && writes.contains(&verb.as_str())).collect()
 }
 
-/// Every call was allowed, and every right was used.
+/// Checks that no request was denied and every permission was used.
 async fn rights(client: &Client, state: &Path) -> Result<()> {
     let log = log(state)?;
     let refused: BTreeSet<_> =
         log.iter().filter(|call| call["responseStatus"]["code"] == 403).filter_map(right).collect();
     ensure!(refused.is_empty(), "refused: {refused:?}");
     let mut used: BTreeSet<_> = log.iter().filter_map(right).collect();
-    // What is applied and was not there takes both.
+    // Applying a new object needs both `patch` and `create`.
     let made = log.iter().filter(|call| call["verb"] == "patch" && call["responseStatus"]["code"] == 201);
     used.extend(made.filter_map(right).map(|(group, resource, _)| (group, resource, "create".to_owned())));
     let mut granted = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! The circle is closed: a Kubernetes whose store another one runs, by our operator.
+//! Runs a Kubernetes control plane on a cluster that the operator manages.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -19,11 +19,11 @@ use crate::{
 
 const OBJECTS: usize = 200;
 
-/// `store`: settled. Its leader crashes while the API server writes. (Were its Pod gone, the API server would wait for an answer for
-/// 40 s: it knows the service's address only, and its client is that patient with a connection that is silent.)
+/// Crashes the leader of the settled `store` while the API server writes. Deleting the Pod instead would stall the API
+/// server for 40 s: it knows only the service address and waits that long on a silent connection.
 ///
 /// # Errors
-/// If an object is lost, or the API server finds that its cache is not what the store has.
+/// Fails if an object is lost or the API server's cache differs from the store.
 pub async fn close(store: &Subject) -> Result<()> {
     let began = Instant::now();
     let (mut plane, client) = ControlPlane::start(Kubernetes::V36, &[store.url().await?]).await?;
@@ -36,7 +36,7 @@ pub async fn close(store: &Subject) -> Result<()> {
         }
         let name = format!("object-{number}");
         let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name } });
-        // The same again does no harm, where nobody knows what became of the first attempt.
+        // Apply is idempotent, so retrying after an unknown outcome is safe.
         let written = async || Ok(maps.patch(&name, &PatchParams::apply("lab"), &Patch::Apply(&map)).await?);
         let seen = eventually("object that is written", written).await;
         seen.with_context(|| format!("{name}; the API server said last:\n{}", plane.log("kube-apiserver")))?;

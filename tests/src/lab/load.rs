@@ -1,4 +1,4 @@
-//! Clients and watchers of a cluster that is worked on, and the verdict on what they saw.
+//! Runs clients and watchers during cluster operations and checks their history.
 
 use std::time::{Duration, Instant};
 
@@ -26,12 +26,12 @@ pub struct Load {
     watchers: Watchers,
 }
 
-/// What they saw.
+/// The results of a load.
 #[derive(Debug)]
 pub struct Seen {
     pub history: Summary,
     zero: Instant,
-    /// When the cluster answered, in nanoseconds since `zero`, in order.
+    /// Sorted response times, in nanoseconds since `zero`.
     answers: Vec<u64>,
 }
 
@@ -44,10 +44,10 @@ impl Load {
         Self { url: url.to_owned(), clients, watchers }
     }
 
-    /// Ends them and judges: the history is strictly serializable by what the watchers saw, and the cluster still holds all of it.
+    /// Stops the load. Checks that the history is strictly serializable and that the cluster still has all of it.
     ///
     /// # Errors
-    /// The first thing that is not as it must be.
+    /// Returns the first violation.
     pub async fn judge(self) -> Result<Seen> {
         let zero = self.clients.zero;
         let mut ops = self.clients.stop()?;
@@ -68,7 +68,7 @@ impl Load {
     }
 }
 
-/// Of what only a cluster with a leader can answer.
+/// Returns the response time of a request that needs a leader.
 fn returned(op: &Op) -> Option<u64> {
     match (&op.call, &op.outcome) {
         (Call::Read { linearizable: false, .. }, _) => None,
@@ -90,10 +90,10 @@ async fn last_write(url: &str, zero: Instant) -> Result<(Op, i64)> {
 }
 
 impl Seen {
-    /// The longest time between two answers, from one moment to another. Clients ask some hundred times a second.
+    /// Returns the longest gap between responses in an interval. Clients send hundreds of requests per second.
     ///
     /// # Errors
-    /// If nobody was answered.
+    /// Never fails: without responses, the gap is the full interval.
     pub fn longest_silence(&self, from: Instant, to: Instant) -> Result<Duration> {
         let nanos = |at: Instant| u64::try_from(at.saturating_duration_since(self.zero).as_nanos()).unwrap_or(u64::MAX);
         let (from, to) = (nanos(from), nanos(to));

@@ -1,5 +1,5 @@
-//! Many clusters under one operator. Their Pods are played by stand-ins: for each a server of ours runs with the Pod's own arguments, and
-//! no container is around it, so that hundreds fit on one machine.
+//! Runs many clusters under one operator. Each Pod is emulated by a plain server process with the Pod's arguments, so
+//! hundreds fit on one machine.
 
 use std::{
     collections::BTreeMap,
@@ -29,19 +29,19 @@ const NAMESPACE: &str = "many";
 /// Addresses of stand-ins, 10.200.0.0/16.
 const NETWORK: [u8; 2] = [10, 200];
 const DATA_DIR: &str = "--data-dir=";
-/// Of a disk for each. Most of it is room that a member holds back and never writes to.
+/// Disk size per member. Most is reserved space that is never written.
 const DISK: u64 = 512 << 20;
-/// For all of them to begin, on two cores.
+/// Timeout for all clusters to start, on two cores.
 const BOUND: Duration = Duration::from_secs(900);
-/// Six looks at each cluster.
+/// Six reconciliations of each cluster.
 const REST: Duration = Duration::from_secs(60);
-/// What the chart lets the operator have.
+/// The operator's memory limit in the chart.
 const MOST_MEMORY_MB: u64 = 256;
 
-/// `state`: of the lab.
+/// Starts `count` clusters. `state` is the lab's directory.
 ///
 /// # Errors
-/// If a cluster does not begin, the operator needs more memory than it is given, or it writes about clusters at rest.
+/// Fails if a cluster does not start, or the operator exceeds its memory limit or writes while idle.
 pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<()> {
     let namespace = serde_json::from_value::<Namespace>(json!({ "metadata": { "name": NAMESPACE } }))?;
     Api::all(client.clone()).create(&PostParams::default(), &namespace).await?;
@@ -50,7 +50,7 @@ pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<(
     ensure!(routed.success(), "no addresses for stand-ins");
     let clusters: Api<ConclaveCluster> = Api::namespaced(client.clone(), NAMESPACE);
     for number in 0..count {
-        // On nodes that do not exist, so that nobody else runs them.
+        // Select no real node, so that the Pods are never scheduled.
         let pod = json!({ "nodeSelector": { "runs": "stand-ins" } });
         let spec =
             json!({ "version": env!("CARGO_PKG_VERSION"), "replicas": 1, "tls": { "mode": "Disabled" }, "pod": pod });
@@ -82,12 +82,12 @@ pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<(
     Ok(())
 }
 
-/// By the uids of the Pods that they play. They end with this.
+/// Stand-in processes by Pod UID, killed on drop.
 struct StandIns {
     pods: Api<Pod>,
     folder: PathBuf,
     running: BTreeMap<String, Child>,
-    /// Of all that there ever were.
+    /// Total number started.
     count: u16,
 }
 
@@ -100,7 +100,7 @@ impl StandIns {
         Ok(Self { pods, folder, running: BTreeMap::new(), count: 0 })
     }
 
-    /// Begins who is missing, and ends whose Pod is gone.
+    /// Starts processes for new Pods and kills those of deleted Pods.
     async fn play(&mut self) -> Result<()> {
         let pods = self.pods.list(&ListParams::default()).await?.items;
         let uids: Vec<_> = pods.iter().filter_map(ResourceExt::uid).collect();
@@ -145,7 +145,7 @@ impl StandIns {
     }
 }
 
-/// A file system in a file that takes no more of this machine's disk than is written. It is gone with the lab's namespace.
+/// Mounts a file system backed by a sparse file. The mount ends with the lab's namespace.
 fn mount(image: &Path, at: &Path, bytes: u64) -> Result<()> {
     fs::File::create(image)?.set_len(bytes)?;
     let made = Command::new("mkfs.ext4").args(["-q", "-F", "-T", "largefile"]).arg(image).status()?;
@@ -162,7 +162,7 @@ fn end(player: &mut Child) -> Result<()> {
 
 impl Drop for StandIns {
     fn drop(&mut self) {
-        // Whoever is gone already needs no end.
+        // A process may have exited already.
         self.running.values_mut().for_each(|player| drop(end(player)));
     }
 }

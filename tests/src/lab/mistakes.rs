@@ -1,4 +1,4 @@
-//! What is wrong around a cluster is said by it, in the words of whoever refuses.
+//! Checks that a cluster's status reports environment problems with the original error text.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ use super::{Subject, charts::restricted, subject::BOUND};
 const FULL: &str = "full";
 
 /// # Errors
-/// If a cluster does not say what keeps it from beginning.
+/// Fails if a cluster does not report why it cannot start.
 pub async fn are_said(client: &Client) -> Result<()> {
     let began = Instant::now();
     restricted(client, FULL).await?;

@@ -1,10 +1,10 @@
-//! The operator on a real Kubernetes, with clients that never rest.
+//! Tests the operator on a real Kubernetes under continuous client load.
 //!
-//! `scripts/lab.sh` begins the Kubernetes (`tests/lab`) and runs the bin `lab` in it, beside the nodes, where Pods and services can be
-//! reached. The operator runs there too, as a process that can be killed at any moment ([`Operator`]). One cluster goes through
-//! everything that clusters go through ([`trials`]), while clients write and read through its service ([`Load`]). In the end
-//! their history must be strictly serializable, as in [`crate::chaos`]: nothing that was acknowledged is lost. Before
-//! that everything is installed as people do it, by its charts ([`charts`]), and watched as people do ([`watched`]).
+//! `scripts/lab.sh` starts Kubernetes (`tests/lab`) and runs the `lab` binary where it can reach Pods and services. The
+//! operator runs there as a process that can be killed at any time ([`Operator`]). One cluster goes through all
+//! scenarios ([`trials`]) while clients use its service ([`Load`]). As in [`crate::chaos`], their history must be
+//! strictly serializable, with no acknowledged write lost. Before that, the lab tests Helm installation ([`charts`])
+//! and monitoring ([`watched`]).
 
 pub mod backups;
 pub mod charts;
@@ -26,7 +26,7 @@ use std::fs;
 
 use anyhow::{Result, bail};
 
-/// The first process with such arguments: all of the lab is seen from here.
+/// Finds the first process with matching arguments. All lab processes are visible here.
 fn process(is_it: impl Fn(&[&[u8]]) -> bool) -> Result<u32> {
     for process in fs::read_dir("/proc")? {
         let Some(id) = process?.file_name().to_str().and_then(|id| id.parse().ok()) else { continue };

@@ -18,13 +18,13 @@ use anyhow::{Context, Result, ensure};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// Between two looks at what it has written.
+/// Poll interval for the audit log.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Runs until it is dropped. It may be killed again and again meanwhile, and comes back at once.
+/// Runs the operator until dropped, optionally killing and restarting it repeatedly.
 #[derive(Debug)]
 pub struct Operator {
-    /// Taken when it is to end.
+    /// Dropped to stop the operator.
     runs: Option<Sender<()>>,
     kills: Arc<AtomicUsize>,
     thread: Option<JoinHandle<Result<()>>>,
@@ -32,10 +32,10 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// `state`: of the lab. `kills`: a seed for when it is killed; none leaves it alone.
+    /// Starts the operator. `state` is the lab's directory; `kills` optionally seeds random kills.
     ///
     /// # Errors
-    /// If it does not start.
+    /// Fails if the process does not start.
     pub fn start(state: &Path, kills: Option<u64>) -> Result<Self> {
         let ((runs, until), count) = (channel(), Arc::<AtomicUsize>::default());
         let log = state.join("logs/operator.log");
@@ -52,7 +52,7 @@ impl Operator {
         self.kills.load(SeqCst)
     }
 
-    /// The end of what it logged.
+    /// Returns the tail of the operator's log.
     #[must_use]
     pub fn log(&self) -> String {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
@@ -72,7 +72,7 @@ impl Drop for Operator {
     }
 }
 
-/// What one process after the other has in common.
+/// State kept across operator restarts.
 struct Life {
     output: File,
     config: PathBuf,
@@ -81,14 +81,15 @@ struct Life {
 
 impl Life {
     fn begin(&self) -> Result<Child> {
-        // Always of the same name, so that whoever comes next has the lease.
+        // Reuse the name, so that the next process already holds the lease.
         let mut command = Command::new("conclave-operator");
         command.args(["run", "--name", "lab"]).env("KUBECONFIG", &self.config).stdin(Stdio::null());
         command.stdout(self.output.try_clone()?).stderr(self.output.try_clone()?);
         command.spawn().context("conclave-operator is not on the path")
     }
 
-    /// It dies right after its first, second, … write, and so between any two of them sooner or later; or at any other moment.
+    /// Kills the operator after a random number of writes or a random delay, so that it eventually crashes between
+    /// every pair of writes.
     fn go_on(mut self, mut child: Child, kills: Option<u64>, until: &Receiver<()>, killed: &AtomicUsize) -> Result<()> {
         let mut rng = kills.map(ChaCha8Rng::seed_from_u64);
         let mut fate = || rng.as_mut().map(|rng| (rng.random_range(1..=6), rng.random_range(100..4_000)));
@@ -111,10 +112,10 @@ impl Life {
     }
 }
 
-/// What the operator has written, by the API server's own log.
+/// Counts the operator's writes in the API server's audit log.
 pub(super) struct Writes {
     log: File,
-    /// The beginning of a line.
+    /// An incomplete last line.
     rest: String,
 }
 
@@ -125,7 +126,7 @@ impl Writes {
         Ok(Self { log, rest: String::new() })
     }
 
-    /// Since the last time. That it still leads does not count.
+    /// Counts writes since the last call, except lease renewals.
     pub(super) fn new_ones(&mut self) -> Result<usize> {
         self.log.read_to_string(&mut self.rest)?;
         let whole = self.rest.rfind('\n').map_or(0, |end| end + 1);

@@ -17,9 +17,9 @@ use kube::{
 };
 use serde_json::Value;
 
-/// For anything that copies little data. Generous: machines differ, and nothing here is about speed.
+/// Timeout for operations that copy little data. Generous, as speed is not under test.
 pub(super) const BOUND: Duration = Duration::from_secs(180);
-/// Between two looks at a condition.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
@@ -69,18 +69,18 @@ impl Subject {
         Ok(self.clusters.get(&self.name).await?)
     }
 
-    /// Waits until the operator has nothing to do, of the specification as it is now. How long that took.
+    /// Waits until the current spec is reconciled, and returns the time taken.
     ///
     /// # Errors
-    /// What it says instead, if that takes longer than `bound`.
+    /// Fails with the last status after `bound`.
     pub async fn settled(&self, bound: Duration) -> Result<Duration> {
         self.until("to settle", bound, async |cluster| is_settled(cluster).then_some(())).await
     }
 
-    /// Waits for something that the resource says. How long that took.
+    /// Waits for a condition on the resource, and returns the time taken.
     ///
     /// # Errors
-    /// What the resource says last, if that takes longer than `bound`.
+    /// Fails with the last status after `bound`.
     pub async fn until(
         &self,
         what: &str,
@@ -91,7 +91,7 @@ impl Subject {
         let mut looks = tokio::time::interval(LOOK);
         loop {
             looks.tick().await;
-            // An API server that is restarted is no failure.
+            // Tolerate API server restarts.
             let Ok(cluster) = self.look().await else { continue };
             if is_true(&cluster).await.is_some() {
                 return Ok(began.elapsed());
@@ -103,29 +103,29 @@ impl Subject {
         }
     }
 
-    /// Asks for something to be done once. `kept_s`: for how long it is to be known afterwards; none for ever.
+    /// Creates an operation. `kept_s` is its TTL after completion; `None` keeps it forever.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// Fails if the API server rejects it.
     pub async fn ask(&self, request: &str, task: Task, kept_s: Option<i32>) -> Result<()> {
         let spec = OperationSpec { cluster: self.name.clone(), task, ttl_seconds_after_finished: kept_s };
         self.operations.create(&PostParams::default(), &ConclaveOperation::new(request, spec)).await?;
         Ok(())
     }
 
-    /// Asks for a new cluster out of what one member holds. What became of that.
+    /// Recovers quorum from one member and returns the final phase.
     ///
     /// # Errors
-    /// If nothing does in time.
+    /// Fails on timeout.
     pub async fn recover(&self, request: &str, survivor: &str) -> Result<Phase> {
         let task = Task::RecoverQuorum(RecoverQuorum { survivor: survivor.to_owned(), accept_data_loss: true });
         self.order(request, task, BOUND).await
     }
 
-    /// Asks for something that is done once. What became of that.
+    /// Runs an operation and returns its final phase.
     ///
     /// # Errors
-    /// If nothing does in time.
+    /// Fails on timeout.
     pub async fn order(&self, request: &str, task: Task, bound: Duration) -> Result<Phase> {
         self.ask(request, task, None).await?;
         let phase = async || Some(self.operations.get(request).await.ok()?.status?.phase);
@@ -133,10 +133,10 @@ impl Subject {
         phase().await.context("it is there")
     }
 
-    /// Where clients inside of Kubernetes reach it.
+    /// Returns the in-cluster client URL.
     ///
     /// # Errors
-    /// If there is no service.
+    /// Fails if the service is missing.
     pub async fn url(&self) -> Result<String> {
         let service = self.services.get(&self.name).await?;
         let address = service.spec.and_then(|spec| spec.cluster_ip).context("the service has no address")?;
@@ -144,34 +144,34 @@ impl Subject {
         Ok(Names::of(&self.look().await?).client_url_at(address))
     }
 
-    /// Names of the members' Pods that are there.
+    /// Lists the members' Pods.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// Fails if the API server rejects the request.
     pub async fn members(&self) -> Result<Vec<Pod>> {
         let ours = ListParams::default().labels(&format!("conclave.dev/cluster={}", self.name));
         Ok(self.pods.list(&ours).await?.items)
     }
 
-    /// The Pod that leads, as the resource says.
+    /// Returns the leader's Pod name from the status.
     ///
     /// # Errors
-    /// If it names none.
+    /// Fails if there is no leader.
     pub async fn leader(&self) -> Result<String> {
         self.look().await?.status.and_then(|status| status.leader).context("nobody leads")
     }
 
-    /// Without a grace period, as if its node had lost power.
+    /// Deletes a Pod without a grace period, as if its node lost power.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// Fails if the API server rejects the request.
     pub async fn kill_pod(&self, name: &str) -> Result<()> {
         self.pods.delete(name, &DeleteParams::default().grace_period(0)).await?;
         Ok(())
     }
 }
 
-/// The operator has done what was asked for last.
+/// Returns whether the latest spec is reconciled.
 pub(super) fn is_settled(cluster: &ConclaveCluster) -> bool {
     cluster.status.as_ref().is_some_and(|status| {
         let rests = status.conditions.iter().any(|one| one.type_ == "Progressing" && one.reason == "Settled");

@@ -1,4 +1,4 @@
-//! What a cluster goes through: the table of what the operator is for, row by row.
+//! Lifecycle scenarios that the operator must handle.
 
 use std::{process::Command, time::Instant};
 
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{Subject, process, subject::BOUND};
 use crate::{client::Client, cluster::eventually};
 
-/// One row: what was done, from when to when.
+/// A scenario's name, start and end.
 #[derive(Clone, Debug)]
 pub struct Row {
     pub what: &'static str,
@@ -20,7 +20,7 @@ pub struct Row {
     pub to: Instant,
 }
 
-/// Members as they were asked for: all of them run and vote, and the operator says so.
+/// Waits until this many members run, vote and are reported ready.
 async fn has(subject: &Subject, members: i32) -> Result<()> {
     let count = usize::try_from(members)?;
     subject
@@ -40,7 +40,7 @@ async fn scale(subject: &Subject, members: i32) -> Result<()> {
     has(subject, members).await
 }
 
-/// All Pods are exchanged, the leader's last. `halfway`: done when the first one is.
+/// Replaces all Pods, the leader's last. Calls `halfway` after the first.
 async fn roll(subject: &Subject, log_level: &str, halfway: impl Fn() -> Result<()>) -> Result<()> {
     let before: Vec<_> = subject.members().await?.into_iter().map(|pod| pod.metadata.uid).collect();
     subject.change(json!({ "server": { "logLevel": log_level } })).await?;
@@ -58,7 +58,7 @@ async fn roll(subject: &Subject, log_level: &str, halfway: impl Fn() -> Result<(
     Ok(())
 }
 
-/// Of a follower. Another member takes its place, on another disk.
+/// Deletes a follower's volume and waits for a replacement member.
 async fn lose_disk(subject: &Subject) -> Result<()> {
     let leader = subject.leader().await?;
     let names = subject.members().await?.into_iter().filter_map(|pod| pod.metadata.name);
@@ -74,7 +74,7 @@ async fn lose_disk(subject: &Subject) -> Result<()> {
     has(subject, 3).await
 }
 
-/// Without a word, as a crash: its Pod stays and starts it again.
+/// Kills the leader's process and waits for its Pod to restart it.
 async fn kill_leader(subject: &Subject) -> Result<()> {
     let leader = subject.leader().await?;
     let restarts = async || {
@@ -87,13 +87,13 @@ async fn kill_leader(subject: &Subject) -> Result<()> {
     has(subject, 3).await
 }
 
-/// The process of a member.
+/// Kills a member's process.
 pub(super) fn kill_server(member: &str) -> Result<()> {
     let name = format!("--name={member}");
     kill(|arguments| arguments.contains(&name.as_bytes()))
 }
 
-/// Watches are cut, and calls fail until it is back.
+/// Kills the API server. Watches break and requests fail until it restarts.
 fn kill_api_server() -> Result<()> {
     kill(|arguments| arguments.first() == Some(&&b"kube-apiserver"[..]))
 }
@@ -103,7 +103,7 @@ fn kill(is_it: impl Fn(&[&[u8]]) -> bool) -> Result<()> {
     Ok(kill_process(process, Signal::KILL)?)
 }
 
-/// One member at most is held up by an image that does not exist, and the right one makes it good without a hand.
+/// Checks that a missing image stops only one member, and that fixing the spec recovers it automatically.
 async fn bad_image(subject: &Subject) -> Result<()> {
     let image = subject.look().await?.spec.image;
     subject.change(json!({ "image": { "repository": "ghcr.io/nobody/nothing" } })).await?;
@@ -125,7 +125,7 @@ fn is_running(pod: &k8s_openapi::api::core::v1::Pod) -> bool {
     !containers.is_empty() && containers.iter().all(|container| container.ready)
 }
 
-/// Every Pod once, by the way that `kubectl drain` takes: the budget may refuse, and is asked again.
+/// Evicts each Pod as `kubectl drain` does, retrying while the disruption budget blocks it.
 async fn evict_all(subject: &Subject) -> Result<()> {
     for pod in subject.members().await? {
         let name = pod.metadata.name.unwrap_or_default();
@@ -139,7 +139,7 @@ async fn evict_all(subject: &Subject) -> Result<()> {
     has(subject, 3).await
 }
 
-/// As people do it: a follower leads, another one gets a new Pod, and a new member takes the place of the one that led.
+/// Uses the plugin to transfer leadership, restart a follower and replace the old leader.
 async fn by_hand(subject: &Subject) -> Result<()> {
     let old = subject.leader().await?;
     let pods = subject.members().await?;
@@ -160,17 +160,17 @@ async fn by_hand(subject: &Subject) -> Result<()> {
     Ok(())
 }
 
-/// Waits until it is done.
+/// Runs a `kubectl conclave` command to completion.
 fn conclave(subject: &Subject, what: &str, member: &str) -> Result<()> {
     let status = Command::new("kubectl-conclave").args([what, &subject.name, member]).status()?;
     ensure!(status.success(), "kubectl conclave {what} {} {member}: {status}", subject.name);
     Ok(())
 }
 
-/// All of them, one after the other. Clients are at work meanwhile.
+/// Runs all scenarios in order, under client load.
 ///
 /// # Errors
-/// The first one that does not end as it should.
+/// Returns the first failure.
 pub async fn all(subject: &Subject) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     macro_rules! row {
@@ -195,10 +195,10 @@ pub async fn all(subject: &Subject) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Nobody reaches a node any more. A new member takes the place of the one that was there, who is forgotten when the node is back.
+/// Disconnects a node. Its member must be replaced, and cleaned up when the node returns.
 ///
 /// # Errors
-/// If that does not come about.
+/// Fails if either does not happen.
 pub async fn lose_node(subject: &Subject) -> Result<()> {
     let (began, leader) = (Instant::now(), subject.leader().await?);
     let pods = subject.members().await?;
@@ -226,10 +226,10 @@ fn connect_node(node: &str, state: &str) -> Result<()> {
     Ok(())
 }
 
-/// Two of three disks are gone for good: nothing is touched until a person names the survivor.
+/// Deletes two of three volumes. The operator must change nothing until a user names the survivor.
 ///
 /// # Errors
-/// If something else happens, or what all members held is not there afterwards.
+/// Fails if it acts earlier, or fully replicated data is lost.
 pub async fn lose_majority(subject: &Subject) -> Result<()> {
     let began = Instant::now();
     let leader = subject.leader().await?;
@@ -267,7 +267,7 @@ pub async fn lose_majority(subject: &Subject) -> Result<()> {
     Ok(())
 }
 
-/// What was put before anything was lost.
+/// Checks the key written before the failure.
 pub(super) async fn reads(url: &str, serializable: bool) -> Result<()> {
     eventually("key that all had", async || {
         let range = pb::RangeRequest { key: "kept".into(), serializable, ..Default::default() };
@@ -278,10 +278,10 @@ pub(super) async fn reads(url: &str, serializable: bool) -> Result<()> {
     .await
 }
 
-/// What the API server itself refuses, so that no operator ever sees it.
+/// Checks that the API server itself rejects invalid specs.
 ///
 /// # Errors
-/// If it takes something that it should not.
+/// Fails if one is accepted.
 pub async fn refusals(subject: &Subject) -> Result<()> {
     for (spec, word) in [
         (json!({ "version": "0.1.0", "replicas": 2 }), "odd"),

@@ -1,4 +1,4 @@
-//! Users with rights of their own, as `kubectl conclave connect` lets them in.
+//! Tests per-user permissions through `kubectl conclave connect`.
 
 use std::{process::Command, time::Instant};
 
@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{Subject, subject::BOUND};
 
-/// What etcdctl says as this user; none: with the certificate of all clients.
+/// Runs etcdctl as `user`, or with the shared client certificate, and returns its output.
 fn etcdctl(subject: &Subject, namespace: &str, user: Option<&str>, arguments: &[&str]) -> Result<String> {
     let mut run = Command::new("kubectl-conclave");
     run.args(["connect", &subject.name, "--namespace", namespace]);
@@ -22,10 +22,10 @@ fn etcdctl(subject: &Subject, namespace: &str, user: Option<&str>, arguments: &[
     Ok(if output.status.success() { said } else { error })
 }
 
-/// Rights are checked from now on, and one user comes and goes.
+/// Creates a user, enables authentication, then deletes the user.
 ///
 /// # Errors
-/// If somebody may do more or less than was asked for.
+/// Fails if the effective permissions differ from the spec.
 pub(super) async fn come_and_go(client: &Client, namespace: &str, subject: &Subject) -> Result<()> {
     let began = Instant::now();
     let users: Api<ConclaveUser> = Api::namespaced(client.clone(), namespace);
@@ -50,7 +50,7 @@ pub(super) async fn come_and_go(client: &Client, namespace: &str, subject: &Subj
     users.delete("billing", &DeleteParams::default()).await.context("the user is there")?;
     subject
         .until("to forget a user", BOUND, async |_| {
-            // The certificate goes too, and then there is nothing to show.
+            // The user's certificate is deleted too, so the command may fail before connecting.
             let said = does(Some("billing"), &["get", "/billing/rate"]).ok()?;
             (!said.contains("/billing/rate\n")).then_some(())
         })

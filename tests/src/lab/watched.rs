@@ -1,4 +1,4 @@
-//! Alerts and dashboards as people get them by the charts: a real Prometheus asks real members, while one of them is lost.
+//! Tests the charts' alerts and dashboards with a real Prometheus while a member is lost.
 
 use std::{
     fs,
@@ -34,14 +34,14 @@ use crate::{
 const NAMESPACE: &str = "watched";
 const CLUSTER: &str = "orders";
 const PROMETHEUS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9090);
-/// Before something happens, and after it.
+/// Baseline time before and after the fault.
 const QUIET: Duration = Duration::from_secs(20);
 const GROUP: &str = "monitoring.coreos.com";
 
 /// Draws the dashboards into `pictures`.
 ///
 /// # Errors
-/// If Prometheus cannot ask somebody, cannot say whether an alert holds, or has nothing for a panel.
+/// Fails if Prometheus cannot scrape a target or evaluate an alert, or a panel has no data.
 pub async fn watch(client: &Client, state: &Path, pictures: &Path) -> Result<()> {
     for kind in ["PodMonitor", "ServiceMonitor", "PrometheusRule"] {
         define(client, kind).await?;
@@ -93,7 +93,7 @@ fn objects(client: &Client, kind: &str) -> Api<DynamicObject> {
     Api::all_with(client.clone(), &ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", kind)))
 }
 
-/// As the Prometheus operator does, but any specification will do.
+/// Defines a Prometheus operator CRD that accepts any spec.
 async fn define(client: &Client, kind: &str) -> Result<()> {
     let names = ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", kind));
     let any = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
@@ -111,7 +111,7 @@ async fn define(client: &Client, kind: &str) -> Result<()> {
     eventually("kind of objects", served).await.map(drop)
 }
 
-/// Begins one that asks whom the monitors name, and knows the rules.
+/// Starts Prometheus with the monitors' targets and the rules.
 async fn prometheus(client: &Client, state: &Path) -> Result<Watching> {
     let mut monitors = Vec::new();
     for kind in ["PodMonitor", "ServiceMonitor"] {
@@ -137,7 +137,7 @@ async fn prometheus(client: &Client, state: &Path) -> Result<Watching> {
         loop {
             looks.tick().await;
             for monitor in &monitors {
-                // What cannot be found now is found at the next look.
+                // Retry on the next poll.
                 let Ok(found) = targets(&client, monitor).await else { continue };
                 let file = targets_of(monitor, &state);
                 let written = fs::write(file.with_extension("new"), Value::from(found).to_string());
@@ -150,10 +150,10 @@ async fn prometheus(client: &Client, state: &Path) -> Result<Watching> {
     Ok(Watching { _program: program, finding })
 }
 
-/// Ends with this.
+/// A running Prometheus, stopped on drop.
 struct Watching {
     _program: Started,
-    /// Debian's Prometheus does not ask Kubernetes who is there.
+    /// Discovers targets, as Debian's Prometheus lacks Kubernetes discovery.
     finding: JoinHandle<()>,
 }
 
@@ -175,7 +175,7 @@ fn job(monitor: &DynamicObject, state: &Path) -> Value {
     })
 }
 
-/// Whom a monitor means, with the labels that the Prometheus operator gives, as far as ours need it.
+/// Returns a monitor's targets, with the Prometheus operator labels that the charts need.
 async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>> {
     let (spec, namespace) = (&monitor.data["spec"], monitor.namespace().context("it has a namespace")?);
     let selector = |labels: &Value| {
@@ -212,13 +212,13 @@ async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>>
     Ok(found)
 }
 
-/// What Prometheus says of itself.
+/// Queries the Prometheus HTTP API.
 fn told(path: &str) -> Result<Value> {
     let (_, body) = ask(TcpStream::connect(PROMETHEUS)?, &format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n"))?;
     Ok(serde_json::from_str::<Value>(&body)?["data"].take())
 }
 
-/// Three members and an operator.
+/// Checks that three members and the operator are scraped.
 fn everybody_answers() -> Result<()> {
     let mut told = told("targets")?;
     let targets = told["activeTargets"].take();
@@ -232,7 +232,7 @@ fn everybody_answers() -> Result<()> {
     Ok(())
 }
 
-/// How many there are.
+/// Checks that all rules evaluate, and returns their number.
 fn every_alert_is_understood() -> Result<usize> {
     let told = told("rules")?;
     let groups = told["groups"].as_array().context("a list")?;

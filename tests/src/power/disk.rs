@@ -1,5 +1,4 @@
-//! Disks in files: a medium, a volatile cache in front of it, a file system behind loop devices, and what is left of it
-//! when the power goes.
+//! File-backed disks with a volatile write cache, for power loss tests.
 //!
 //! ```text
 //! NAME/          the member's file system, mounted from
@@ -8,16 +7,15 @@
 //! NAME.medium    the medium: what is in here has reached the device for good
 //! ```
 //!
-//! A cut takes the medium as it is. Gone is what the member's file system did not write, and what it wrote and did not
-//! flush, as on a disk with a write cache; parts of it survive, in whatever order the kernel liked.
+//! A power cut captures the medium. As on a disk with a write cache, unwritten and unflushed data is lost, except for
+//! parts that the kernel happened to write back.
 //!
-//! The media lie on a third file system, the *shelf*, which can clone a file in one step (xfs). A clone is taken while the
-//! file systems are at work, whatever call is half done. Where there is no such file system the medium is copied after the
-//! processes have ended, which is a power cut too, but never one in the middle of a sync: a process does not end before
-//! its sync has.
+//! The media are stored on a third file system, the *shelf* (xfs), which can clone a file atomically, even during a
+//! system call. Without xfs, the medium is copied after the processes exit. That never interrupts a sync, because a
+//! process finishes its sync before it exits.
 //!
-//! Everything is mounted in a mount namespace of this program's own ([`run_inside`]), which goes with its last process,
-//! and the mounts and loop devices with it, however that comes about.
+//! All mounts are in a private mount namespace ([`run_inside`]), so they and the loop devices are released when its
+//! last process exits.
 
 use std::{
     env,
@@ -29,14 +27,14 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Tells the program that it is in its own mount namespace, and which folder is its.
+/// Set to the working directory when the program runs in its mount namespace.
 const INSIDE: &str = "CONCLAVE_POWER_INSIDE";
-/// Images are sparse; this is a bound on what all of them may take together.
+/// Limit on the total space used by the sparse images.
 const SHELF_BYTES: u64 = 24 << 30;
-/// Nobody lives so long: the journal is committed when somebody syncs, and not for reasons of time.
+/// Longer than any mount lasts, so that only syncs commit the journal.
 const COMMIT_SECONDS: u32 = 600;
 
-/// What lies on a member's disk.
+/// A member's file system type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     Ext4,
@@ -47,7 +45,7 @@ impl FileSystem {
     pub(super) fn make(self, image: &Path) -> Result<()> {
         let image = image.display();
         match self {
-            // Tables are written at once: a lazy thread that does it later would commit the journal now and then.
+            // Disable lazy initialization, whose background thread would commit the journal.
             Self::Ext4 => run(&format!("mkfs.ext4 -q -F -E lazy_itable_init=0,lazy_journal_init=0 {image}")),
             Self::Xfs => run(&format!("mkfs.xfs -q -f {image}")),
         }
@@ -56,7 +54,7 @@ impl FileSystem {
     fn options(self) -> String {
         match self {
             Self::Ext4 => format!("loop,commit={COMMIT_SECONDS}"),
-            // The image and its clone carry the same identity.
+            // The image and its clone have the same UUID.
             Self::Xfs => "loop,nouuid".to_owned(),
         }
     }
@@ -70,10 +68,10 @@ pub(super) fn run(line: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether an image can be mounted here. Leaves nothing behind.
+/// Checks that images can be mounted, and cleans up.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason if they cannot.
 pub fn possible() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "not root");
     let folder = tempfile::tempdir()?;
@@ -81,7 +79,7 @@ pub fn possible() -> Result<()> {
     make_image(&image, 16 << 20)?;
     FileSystem::Ext4.make(&image)?;
     fs::create_dir(&at)?;
-    // Mounted and gone again with the namespace of the one program that mounts it.
+    // The mount disappears with this command's namespace.
     let mount = format!("mount -o loop {} {}", image.display(), at.display());
     let status = Command::new("unshare")
         .args(["--mount", "--propagation", "private"])
@@ -93,17 +91,16 @@ pub fn possible() -> Result<()> {
     Ok(())
 }
 
-/// The folder that this program was given, if it is inside.
+/// Returns the working directory if running in the mount namespace.
 #[must_use]
 pub fn inside() -> Option<PathBuf> {
     env::var_os(INSIDE).map(PathBuf::from)
 }
 
-/// Runs this program again, with the same arguments, in a mount namespace, with a folder that goes afterwards unless the
-/// run fails.
+/// Re-executes this program in a mount namespace. Its temporary directory is kept on failure.
 ///
 /// # Errors
-/// If it cannot be started.
+/// Fails if it cannot be started.
 pub fn run_inside() -> Result<ExitStatus> {
     let folder = tempfile::Builder::new().prefix("conclave-power-").tempdir()?;
     let status = Command::new("unshare")
@@ -123,7 +120,7 @@ pub(super) fn make_image(path: &Path, bytes: u64) -> Result<()> {
     Ok(File::create_new(path)?.set_len(bytes)?)
 }
 
-/// Where images lie.
+/// The file system that stores the disk images.
 #[derive(Debug)]
 pub struct Shelf {
     at: PathBuf,
@@ -131,10 +128,10 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// In this folder, with clones where that is possible. To be called inside.
+    /// Creates image storage, with reflinks if possible. Call inside the mount namespace.
     ///
     /// # Errors
-    /// If nothing can be mounted.
+    /// Fails if it cannot be mounted.
     pub fn make(folder: &Path) -> Result<Self> {
         let (image, at) = (folder.join("shelf.img"), folder.join("shelf"));
         fs::create_dir(&at)?;
@@ -146,7 +143,7 @@ impl Shelf {
         Ok(Self { at, moments })
     }
 
-    /// Whether an image can be taken in one step, while it is written to.
+    /// Returns whether an image can be cloned atomically while in use.
     #[must_use]
     pub fn takes_moments(&self) -> bool {
         self.moments
@@ -156,7 +153,7 @@ impl Shelf {
 impl Drop for Shelf {
     fn drop(&mut self) {
         if self.moments {
-            // What holds it now goes with the namespace.
+            // A busy mount is released with the namespace.
             let _ = run(&format!("umount {}", self.at.display()));
         }
         let _ = fs::remove_file(self.at.with_extension("img"));
@@ -164,14 +161,14 @@ impl Drop for Shelf {
     }
 }
 
-/// What was not there any more after cuts.
+/// Counts of files affected by power cuts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lost {
-    /// Files that nobody synced.
+    /// Unsynced marker files that were lost.
     pub markers: usize,
-    /// Files of the raft log that are missing, shorter or other than what the member had written.
+    /// Raft log files that are missing, truncated or changed.
     pub log_files: usize,
-    /// The same of the engine.
+    /// Engine files that are missing, truncated or changed.
     pub engine_files: usize,
 }
 
@@ -187,7 +184,7 @@ impl Lost {
 #[derive(Debug)]
 pub struct Disk {
     medium: PathBuf,
-    /// What a cut left of it.
+    /// The medium as captured at a power cut.
     left: PathBuf,
     cache: PathBuf,
     at: PathBuf,
@@ -195,14 +192,14 @@ pub struct Disk {
     cuts: usize,
 }
 
-/// In the cache's file system, which holds nothing else.
+/// The only file in the cache's file system.
 const IMAGE: &str = "image";
 
 impl Disk {
-    /// A new one.
+    /// Creates and mounts a disk.
     ///
     /// # Errors
-    /// If it cannot be made or mounted.
+    /// Fails if either step fails.
     pub fn make(shelf: &Shelf, name: &str, file_system: FileSystem, bytes: u64) -> Result<Self> {
         let on_shelf = |suffix: &str| shelf.at.join(format!("{name}{suffix}"));
         let (medium, left) = (on_shelf(".medium"), on_shelf(".left"));
@@ -242,21 +239,21 @@ impl Disk {
         Ok(write!(unsynced, "{}", self.cuts)?)
     }
 
-    /// From now on its file system answers everything with an I/O error, and writes nothing more, not even its journal.
+    /// Shuts down the file system: every call fails with an I/O error, and not even the journal is written.
     ///
     /// # Errors
-    /// If it cannot be told so.
+    /// Fails if `xfs_io` fails.
     pub fn fail(&self) -> Result<()> {
-        // On other file systems than xfs too.
+        // This also works on file systems other than xfs.
         let output = Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.at).output().context("xfs_io")?;
         ensure!(output.status.success(), "xfs_io shutdown: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
-    /// Mounts it anew, as after a start of the machine. Nothing may use it.
+    /// Remounts the disk, as after a reboot. It must not be in use.
     ///
     /// # Errors
-    /// If it cannot be mounted any more.
+    /// Fails if it cannot be mounted.
     pub fn mount_again(&self) -> Result<()> {
         unmount(&self.at)?;
         unmount(&self.cache)?;
@@ -264,27 +261,27 @@ impl Disk {
         mount(self.file_system, &self.cache.join(IMAGE), &self.at)
     }
 
-    /// The medium of this moment.
+    /// Clones the medium atomically.
     ///
     /// # Errors
-    /// If the shelf's file system cannot do that.
+    /// Fails if the shelf does not support reflinks.
     pub fn take_medium(&self) -> Result<()> {
         let (medium, left) = (File::open(&self.medium)?, File::create(&self.left)?);
         Ok(rustix::fs::ioctl_ficlone(&left, &medium)?)
     }
 
-    /// The medium as it is, when no process writes to it any more.
+    /// Copies the medium. No process may be writing to it.
     ///
     /// # Errors
-    /// If there is no room for it.
+    /// Fails if there is not enough space.
     pub fn copy_medium(&self) -> Result<()> {
         run(&format!("cp --sparse=always {} {}", self.medium.display(), self.left.display()))
     }
 
-    /// Puts what a cut left in the place of what was there. Nothing may use the disk.
+    /// Replaces the disk with the captured medium. The disk must not be in use.
     ///
     /// # Errors
-    /// If what is left is no file system any more, or lacks what was synced.
+    /// Fails if the capture cannot be mounted or lacks synced data.
     pub fn go_back(&mut self) -> Result<Lost> {
         let (cache, at) = (self.cache.with_extension("cache-left"), self.at.with_extension("at-left"));
         fs::create_dir(&cache)?;
@@ -313,7 +310,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // What cannot be taken off now goes with the namespace.
+        // Busy mounts are released with the namespace.
         let _ = unmount(&self.at);
         let _ = unmount(&self.cache);
     }

@@ -1,7 +1,7 @@
-//! Writers, large values and compactions: what moves files.
+//! A load of writes, large values and compactions that causes file churn.
 //!
-//! Large values fill segments of the raft log in seconds, so that new ones are filled with zeros, begun, cut and taken
-//! again; with the compactions the engine flushes every few seconds, makes files and unlinks others.
+//! Large values fill Raft log segments in seconds, so segments are zeroed, opened, retired and recycled. With the
+//! compactions, the engine flushes, creates and unlinks files every few seconds.
 
 use std::{
     sync::{
@@ -22,7 +22,7 @@ const PREFIX: &str = "flood";
 /// A segment of 64 MiB is full after 128 of them.
 const LARGE: usize = 512 << 10;
 const LARGE_KEYS: usize = 8;
-/// Between a large value and the next: the machine must also run the writers.
+/// Interval between large values, which leaves CPU for the writers.
 const PAUSE: Duration = Duration::from_millis(15);
 /// Large values between two compactions.
 const COMPACT_EVERY: usize = 32;
@@ -53,10 +53,10 @@ impl Flood {
         self.writers.count()
     }
 
-    /// Ends it; everything that was acknowledged must be on every member, and all hashes equal. How many those were.
+    /// Stops the load and returns the number of acknowledged writes.
     ///
     /// # Errors
-    /// What is missing.
+    /// Fails if a member lacks one of them, or hashes differ.
     pub async fn judge(self, cluster: &Cluster) -> Result<usize> {
         self.stop.store(true, SeqCst);
         self.large.join().ok().context("it panicked")?;
@@ -70,7 +70,7 @@ impl Flood {
     }
 }
 
-/// Puts large values, and compacts now and then. What fails was cut, and is no matter.
+/// Puts large values and compacts periodically. Errors from power cuts are ignored.
 async fn fill(urls: &[String], stop: &AtomicBool) {
     let mut pause = tokio::time::interval(PAUSE);
     pause.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -91,7 +91,7 @@ async fn large(client: &mut Option<Client>, url: &str, n: usize) -> Result<()> {
     }
     let client = client.as_mut().context("it was just made")?;
     let key = format!("large/{}", n % LARGE_KEYS);
-    // No byte twice in a row, or compression would leave nothing of it.
+    // Vary the bytes, so that compression does not shrink the value.
     let value: Bytes = (0..LARGE).map(|at| (at.wrapping_mul(2_654_435_761).wrapping_add(n) >> 7) as u8).collect();
     let answer = client.kv.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await?.into_inner();
     if n.is_multiple_of(COMPACT_EVERY) {

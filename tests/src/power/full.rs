@@ -1,14 +1,12 @@
-//! Disks without room, and disks that fail to sync.
+//! Tests full and failing disks.
 //!
-//! *Full*: somebody else's file takes all the room on a member's disk. A minority of full disks stops no writes.
-//! With a majority, puts are refused in etcd's words
-//! while reads, deletes and compactions go on; the member lives as long as its ballast lasts, comes back after a kill, and
-//! takes puts again once there is room. If the room that the ballast gave is taken too, the member may stop, with a code
-//! and words that say why, and must come back whole.
+//! *Full*: an unrelated file fills a member's disk. A minority of full disks stops no writes. With a majority, puts get
+//! etcd's error, while reads, deletes and compactions continue. The member runs as long as its ballast lasts, restarts
+//! after a kill, and accepts puts once space is free. If the released ballast is used up too, the member may exit with
+//! an explanatory code and message, and must restart intact.
 //!
-//! *Failing*: the file system answers every write and every sync with an I/O error, as it does when its disk is gone. The
-//! member must stop at the first one, with a code and words that say why, and promise nothing more; mounted again, it must
-//! come back with all that it promised.
+//! *Failing*: every write and sync returns an I/O error. The member must exit at the first one with an explanatory code
+//! and message, and acknowledge nothing more. After a remount, it must have all acknowledged writes.
 
 use std::{
     fs::{self, File},
@@ -32,23 +30,23 @@ use crate::{
     writers::Writers,
 };
 
-/// Small, so that parts of it are small: 75 MiB below which growth is refused, 60 MiB of ballast.
+/// Small, to keep the derived limits small: a 75 MiB low-space threshold and 60 MiB of ballast.
 const DISK_BYTES: u64 = 640 << 20;
-/// What a disk that is full must not do to a member in so much time.
+/// How long a member must survive on a full disk.
 const SURVIVES: Duration = Duration::from_secs(5);
 const WRITERS: usize = 16;
 const PREFIX: &str = "w";
 const FILLER: &str = "filler";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// `sysexits.h`: the engine's and the log's.
+/// Exit codes for engine and log errors (`sysexits.h`).
 const EXITS: [i32; 2] = [74, 75];
-/// Until members answer after their start.
+/// Timeout for members to respond after a start.
 const BOUND: Duration = Duration::from_secs(30);
 
 struct World {
     disks: Vec<Disk>,
     cluster: Cluster,
-    /// Goes last: the disks lie on it.
+    /// Dropped last, because it holds the disks.
     _shelf: Shelf,
 }
 
@@ -91,7 +89,7 @@ impl World {
     fn fill(&self, n: usize) -> Result<()> {
         let path = self.disks[n].path();
         let mut part = 0;
-        // Again and again, until nothing is left: somebody is writing there too.
+        // Repeat until full, since the member also changes the free space.
         loop {
             let found = rustix::fs::statvfs(path)?;
             let free = found.f_bavail * found.f_frsize;
@@ -100,7 +98,7 @@ impl World {
             }
             let file = File::create(path.join(format!("{FILLER}-{part}")))?;
             part += 1;
-            // Somebody was faster.
+            // The member may have used the space first.
             let _ = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, free - (512 << 10));
         }
     }
@@ -138,7 +136,7 @@ impl World {
         .await
     }
 
-    /// What must go on without room.
+    /// Checks the operations that must work on a full disk.
     async fn serves(&self, n: usize) -> Result<()> {
         let mut client = self.client(n).await?;
         let all = pb::RangeRequest { key: PREFIX.into(), range_end: "x".into(), limit: 10, ..Default::default() };
@@ -149,7 +147,7 @@ impl World {
         let revision = found.header.context("a header")?.revision;
         let compaction = pb::CompactionRequest { revision, physical: false };
         match in_time("an answer to a compaction", client.kv.compact(compaction)).await? {
-            // Another one was faster.
+            // This revision may already be compacted.
             Err(refused) if !refused.message().contains("has been compacted") => bail!("{refused:?}"),
             _ => {}
         }
@@ -168,7 +166,7 @@ impl World {
         .await
     }
 
-    /// The first of these that ends by itself.
+    /// Waits for the first of these members to exit.
     async fn one_ends(&mut self, which: &[usize]) -> Result<(usize, ExitStatus)> {
         let members = std::cell::RefCell::new(&mut self.cluster.members);
         eventually("end of a member whose syncs fail", async || {
@@ -199,15 +197,15 @@ fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-/// Time passes: here it is what is wanted, and stands for no condition.
+/// Sleeps deliberately; no condition is awaited.
 async fn hold(time: Duration) {
     let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
 }
 
-/// These members' disks are filled by others. How many writes were acknowledged.
+/// Fills these members' disks. Returns the number of acknowledged writes.
 ///
 /// # Errors
-/// What was not as it should be.
+/// Returns the first failed check.
 pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     let mut world = World::start(folder, seed).await?;
     let writers = Writers::start(world.cluster.urls(), WRITERS, PREFIX);
@@ -228,7 +226,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
         ensure!(server.ended()?.is_none(), "it stopped\n{}", server.log());
         world.serves(n).await.with_context(|| format!("member {n}, whose disk is full"))?;
     }
-    // As whoever watches over it would: it comes back without anybody's help.
+    // Restart as a supervisor would. No manual step may be needed.
     for &n in which {
         world.cluster.kill(n)?;
     }
@@ -248,11 +246,11 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     world.judge(writers).await
 }
 
-/// One member's disk has no room left, its ballast included, while the others write on. How many writes were acknowledged,
-/// and whether the member had to stop.
+/// Fills one member's disk, including its ballast, while the others write. Returns the number of acknowledged writes
+/// and whether the member exited.
 ///
 /// # Errors
-/// What was not as it should be.
+/// Returns the first failed check.
 pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
     let mut world = World::start(folder, seed).await?;
     let urls = world.cluster.urls();
@@ -287,10 +285,10 @@ pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
     Ok((world.judge(writers).await?, stopped.is_some()))
 }
 
-/// The file systems of these members take nothing more, as when their disk is gone. How many writes were acknowledged.
+/// Shuts down these members' file systems. Returns the number of acknowledged writes.
 ///
 /// # Errors
-/// What was not as it should be.
+/// Returns the first failed check.
 pub async fn failing(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     let mut world = World::start(folder, seed).await?;
     let writers = Writers::start(world.cluster.urls(), WRITERS, PREFIX);
@@ -299,7 +297,7 @@ pub async fn failing(folder: &Path, seed: u64, which: &[usize]) -> Result<usize>
         world.disks[n].fail()?;
     }
     let mut left = which.to_vec();
-    // Without a quorum nobody is made to sync any more: whoever is left then sees nothing of it.
+    // Without a quorum there are no more syncs, so the last member may not notice.
     for _ in 0..which.len().min(2) {
         let (n, status) = world.one_ends(&left).await?;
         left.retain(|other| *other != n);

@@ -1,8 +1,8 @@
-//! A member under a kernel of its own, which is killed as a whole: user-mode Linux, with ext4 on a block device.
+//! Runs a member under user-mode Linux, with ext4 on a block device, and kills the kernel.
 //!
-//! What that kernel had in its page cache and its journal's running transaction is gone, wherever it stood. This program
-//! is the guest's first process too ([`live`]): it starts the member, looks for what was acknowledged in all lives before,
-//! and writes on. Each acknowledgement goes to the console, and what the host has read there counts ([`campaign`]).
+//! A kill loses the page cache and the open journal transaction. This program is also the guest's init ([`live`]): it
+//! starts the member, verifies all writes acknowledged in earlier boots, and writes more. An acknowledgement counts
+//! once the host has read it from the console ([`campaign`]).
 
 use std::{
     collections::BTreeMap,
@@ -33,24 +33,24 @@ use crate::{
     process::{Kind, Options, Server},
 };
 
-/// Tells the program that it is the guest's, and where the host's folder is.
+/// Set to the host's directory when the program runs in the guest.
 const GUEST: &str = "CONCLAVE_GUEST";
-/// In that folder: how many writes of each writer were acknowledged.
+/// The file with each writer's count of acknowledged writes.
 const OWED: &str = "owed";
-/// The guest's words begin with these.
+/// Prefixes of the guest's console messages.
 const ACKNOWLEDGED: &str = "acknowledged ";
 const MARKER_LOST: &str = "what was not synced is gone";
 const WRITERS: usize = 8;
-/// Acknowledgements of one life.
+/// Acknowledgements per boot.
 const LIFE: std::ops::Range<usize> = 1..800;
-/// Segments are begun, cut and taken again, and the engine flushes, several times in a life.
+/// Flags that cause several segment rotations and engine flushes per boot.
 const FLAGS: [&str; 4] = [
     "--log-segment-bytes=131072",
     "--max-request-bytes=16384",
     "--snapshot-count=150",
     "--snapshot-catchup-entries=50",
 ];
-/// For a line: each call of a guest is traced by its kernel, on a machine that may be busy.
+/// Timeout per console line. The guest kernel traces every system call, and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A kernel that sees this machine's files, and cannot change them.
@@ -61,10 +61,10 @@ fn kernel(init: &Path) -> Command {
     kernel
 }
 
-/// Whether a program runs in a guest here; some processors are too new for that.
+/// Checks that user-mode Linux works; it fails on some newer processors.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason if it does not.
 pub fn possible() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut echo = kernel("/bin/echo".as_ref());
@@ -72,13 +72,13 @@ pub fn possible() -> Result<()> {
     until(echo, |line| line.starts_with("it runs"))
 }
 
-/// Runs a guest, and kills it as soon as it has said enough. `hears` is also told what it said while it was killed.
+/// Runs a guest and kills it when `hears` returns true. `hears` also receives lines printed during the kill.
 fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()> {
     let mut guest = kernel.stdout(Stdio::piped()).spawn().context("linux.uml")?;
     let (mut console, (tell, lines)) = (BufReader::new(guest.stdout.take().expect("piped")), mpsc::channel());
     thread::spawn(move || {
         let mut line = String::new();
-        // Half a line says nothing.
+        // Ignore an incomplete line.
         while console.read_line(&mut line).is_ok() && line.ends_with('\n') && tell.send(line.clone()).is_ok() {
             line.clear();
         }
@@ -96,10 +96,10 @@ fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()>
     Ok(())
 }
 
-/// Kills a guest so many times, on one disk.
+/// Kills a guest `kills` times, on the same disk.
 ///
 /// # Errors
-/// If a member does not come back with all that was acknowledged; or if no kill lost anything.
+/// Fails if an acknowledged write is lost, or no kill lost unsynced data.
 pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
     let (folder, mut rng) = (tempfile::tempdir()?, ChaCha8Rng::seed_from_u64(seed));
     let (at, image) = (folder.path().display(), folder.path().join("image"));
@@ -110,12 +110,12 @@ pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
     for life in 0..=kills {
         fs::write(folder.path().join(OWED), serde_json::to_vec(&(life, owed))?)?;
         let mut guest = kernel(&env::current_exe()?);
-        // What the kernel does not know it gives to its first process as variables.
+        // The kernel passes unknown parameters to init as environment variables.
         guest.args([format!("ubda={at}/image"), format!("uml_dir={at}"), format!("{GUEST}={at}")]);
         guest
             .arg("PATH=/usr/sbin:/usr/bin:/sbin:/bin")
             .arg(format!("CONCLAVE_BIN={}", Kind::Conclave.program()?.display()));
-        // Those of the last life are looked for by nobody.
+        // Writes of the last boot are never verified, so do not count them.
         report.flooded = owed.iter().sum();
         let enough = report.flooded + if life < kills { rng.random_range(LIFE) } else { 1 };
         let hears = |line: &str| {
@@ -131,16 +131,16 @@ pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
     Ok(report)
 }
 
-/// The host's folder, if this is a guest.
+/// Returns the host's directory if running in a guest.
 #[must_use]
 pub fn inside() -> Option<PathBuf> {
     env::var_os(GUEST).map(PathBuf::from)
 }
 
-/// One life of the guest.
+/// Runs one boot of the guest, until its kernel is killed.
 ///
 /// # Errors
-/// If it ends in any other way than with its kernel.
+/// Fails if it stops for any other reason.
 pub async fn live(folder: &Path) -> Result<()> {
     let disk = folder.join("disk");
     let mount = format!("mount /dev/ubda {}", disk.display());

@@ -1,31 +1,27 @@
-//! Real members on real file systems, whose power is cut.
+//! Tests power loss with real members on real file systems.
 //!
-//! A process that is killed loses nothing that it wrote: the kernel still has it. Here each member's data folder lies on a
-//! file system of its own, on a device with a volatile cache ([`disk`]), and a *cut* takes its medium as it is at that
-//! moment. Not in it is what nobody flushed: pages, names, a journal that was not committed. The member goes on from there,
-//! after the file system has replayed its journal, as after a power cut.
+//! Killing a process loses no writes, because the kernel still has them. Here each data directory has its own file
+//! system, on a device with a volatile cache ([`disk`]). A *cut* captures the medium without unflushed pages, directory
+//! entries or journal transactions. The member restarts from it after journal replay.
 //!
-//! # The life of a round
+//! # A round
 //!
-//! 1. One or three members begin, each on its own disk. Rounds take turns ([`Load`]): *histories* have sixty-four clients
-//!    that put, delete, compare and read, and watchers; *floods* have writers, large values and compactions, so that
-//!    segments of the raft log are made, cut and taken again and the engine flushes, when the cut comes.
-//! 2. Again and again all members lose their power at once, or one or two of three. At a cut every process that it hits is
-//!    stopped *before* the first medium is taken. So whatever a client was told before the cut was durable before any medium
-//!    was taken; none is from before an acknowledgement that counts on it.
-//! 3. The members start on what is left and must answer within a bound.
-//! 4. The verdict: the history is strictly serializable with nothing acknowledged lost ([`crate::history`]), watchers and
-//!    members tell the same, all hashes are equal; after a flood every acknowledged value is there on every member.
+//! 1. One or three members start, each on its own disk. Rounds alternate between two loads ([`Load`]). *Histories* use
+//!    watchers and 64 clients that write, compare and read. *Floods* use large values and compactions, so that cuts hit
+//!    segment rotation and engine flushes.
+//! 2. Some or all members repeatedly lose power. All affected processes are paused *before* the first medium is
+//!    captured, so no capture predates an acknowledgement that depends on it.
+//! 3. The members restart and must respond in time.
+//! 4. The history must be strictly serializable with no acknowledged write lost ([`crate::history`]), watchers and
+//!    members must agree, and hashes must match. After a flood, every member must have every acknowledged value.
 //!
-//! *Invariant of the campaign itself*: cuts lose something. Before each one a file is written and synced, which must be
-//! there afterwards, and then another one without a sync, which must be gone at least once in a round. The files of the
-//! member are compared with what is left of them, and a campaign in which no log and no file of the engine had lost
-//! anything fails.
+//! *Invariants.* Cuts must lose data. Before each cut, one marker file is synced and must survive. Another is not
+//! synced and must be lost at least once per round. A campaign also fails unless both log and engine files lost data.
 //!
-//! In a [`guest`] the kernel itself is killed.
+//! [`guest`] kills the kernel itself.
 //!
-//! *Not here*: which subset of unsynced sectors survives is the file system's and this kernel's choice; the simulator and
-//! `log_torture` try them all. A device that says that it flushed and did not: no software survives that.
+//! The kernel decides which unsynced sectors survive here; the simulator and `log_torture` try all subsets. Devices
+//! that falsely report a flush are out of scope.
 
 pub mod disk;
 pub mod flood;
@@ -54,16 +50,16 @@ use flood::Flood;
 /// Half the defaults, in the same proportion.
 const HEARTBEAT_MS: u64 = 50;
 const ELECTION_MS: u64 = 500;
-/// As many as the promise names.
+/// The client count stated in the guarantee.
 const CLIENTS: usize = 64;
-/// Room for the raft log's segments (active, prepared, kept for followers) and the engine of a short life, thrice.
+/// Three times the space for the log segments (active, prepared, retained) and a short run's engine.
 const DISK_BYTES: u64 = 2 << 30;
-/// Answers between two cuts, at least and at most: a cut that comes at once finds a log that was just opened.
+/// Responses between cuts. An immediate cut hits a newly opened log.
 const BREATH: std::ops::Range<usize> = 1..600;
-/// For so many answers at most so long: the verdict on members that do not answer comes elsewhere.
+/// Timeout for those responses. Liveness is checked elsewhere.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What clients do.
+/// The client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     Histories,
@@ -80,11 +76,11 @@ pub struct Plan {
     pub file_system: FileSystem,
     /// How long members may take from their start after a cut until each of them answers.
     pub bound: Duration,
-    /// Holds images and logs; inside of a mount namespace of its own.
+    /// Directory for images and logs, in a private mount namespace.
     pub folder: PathBuf,
 }
 
-/// What happened.
+/// Results of one or more rounds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Report {
     pub rounds: usize,
@@ -92,9 +88,9 @@ pub struct Report {
     pub all: usize,
     pub some: usize,
     pub lost: Lost,
-    /// Starts that found a record that was not finished.
+    /// Starts that found an incomplete log record.
     pub torn_logs: usize,
-    /// From a start until every member answered; the longest.
+    /// Longest time from a start until all members responded.
     pub slowest: Duration,
     /// Acknowledged by floods.
     pub flooded: usize,
@@ -113,7 +109,7 @@ impl Report {
         self.history.add(other.history);
     }
 
-    /// What should have happened in a campaign, and did not.
+    /// Returns the required events that never occurred.
     #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let wanted = [
@@ -182,7 +178,7 @@ pub async fn round(plan: &Plan) -> Result<Report> {
             verdict::lives(&cluster, plan.bound).await.with_context(|| format!("after cut {turn} of {hit:?}"))?;
         report.slowest = report.slowest.max(took);
     }
-    // A sync of the engine between the file and the cut takes it along, which happens, and not always.
+    // An engine sync just before a cut can persist the marker, but not at every cut.
     ensure!(plan.cuts == 0 || report.lost.markers > 0, "no unsynced file was lost: nothing was cut");
     match clientele {
         Clientele::Histories(clients, watchers) => {
@@ -197,7 +193,7 @@ pub async fn round(plan: &Plan) -> Result<Report> {
     Ok(report)
 }
 
-/// Members whose data folders lie on these disks; started by the caller.
+/// Configures members on these disks without starting them.
 pub(crate) fn lay_out(
     size: usize,
     seed: u64,
@@ -215,7 +211,7 @@ pub(crate) fn lay_out(
     Ok(cluster)
 }
 
-/// All at least every second time: that is what nothing else here can do.
+/// Picks the members to cut. Every second cut hits all, the case that other tests cannot cover.
 fn whom(size: usize, turn: usize, rng: &mut ChaCha8Rng) -> Vec<usize> {
     let mut all: Vec<_> = (0..size).collect();
     if size > 1 && turn % 2 == 1 {
@@ -226,7 +222,7 @@ fn whom(size: usize, turn: usize, rng: &mut ChaCha8Rng) -> Vec<usize> {
     all
 }
 
-/// The power of these members goes, and comes back to their disks.
+/// Cuts these members' power and remounts their disks.
 fn cut(shelf: &Shelf, cluster: &mut Cluster, disks: &mut [Disk], hit: &[usize]) -> Result<Lost> {
     for &n in hit {
         disks[n].write_markers()?;
@@ -260,11 +256,11 @@ async fn judge(cluster: &Cluster, clients: Clients, watchers: Watchers) -> Resul
     let (op, last) = verdict::last_write(cluster, zero, CLIENTS).await?;
     ops.push(op);
     let (seen, _) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
-    // Nobody compacts here.
+    // This load never compacts.
     verdict::judge(cluster, &mut ops, &seen, 0, last).await
 }
 
-/// Until so many requests were answered, or it takes too long.
+/// Waits for `enough` responses or a timeout.
 async fn progress(clientele: &Clientele, enough: usize) {
     let mut looks = tokio::time::interval(Duration::from_millis(5));
     let _ = tokio::time::timeout(PATIENCE, async {
@@ -275,7 +271,7 @@ async fn progress(clientele: &Clientele, enough: usize) {
     .await;
 }
 
-/// Time passes: here it is what is wanted, and stands for no condition.
+/// Sleeps deliberately; no condition is awaited.
 async fn hold(time: Duration) {
     let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
 }

@@ -1,4 +1,4 @@
-//! What disks and people do to files.
+//! Ways to corrupt a file.
 
 use std::{fs, path::Path};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use conclave_server::engine::{Batch, Engine, EngineOptions, Key, Read as _};
 use rand::{Rng, RngExt, seq::IndexedRandom};
 
-/// What is lost or misplaced at a time: a sector, or a page.
+/// Block sizes of corruption: a sector or a page.
 const UNITS: [usize; 2] = [512, 4_096];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,23 +14,23 @@ pub(super) enum Damage {
     Bit,
     Zeros,
     Noise,
-    /// Another piece of the same file stands in this one's place.
+    /// A block is overwritten with another block of the same file.
     Misdirected,
-    /// A write was lost: the piece is as it was long before.
+    /// A lost write: the block has its old contents.
     Stale,
     Truncated,
     Removed,
 }
 
 impl Damage {
-    /// A file can be removed in one way only, so that is rare.
+    /// Picks a kind of damage. Removal has no variations, so it is rare.
     pub(super) fn draw(rng: &mut impl Rng) -> Self {
         let all = [Self::Bit, Self::Bit, Self::Zeros, Self::Noise, Self::Misdirected, Self::Stale, Self::Truncated];
         if rng.random_ratio(1, 40) { Self::Removed } else { *all.choose(rng).expect("there are some") }
     }
 
-    /// Does it at a byte that is not zero, since elsewhere there may be nothing to damage, and says at which. `None`: the
-    /// file would have stayed as it is. `earlier`: what the file held long before.
+    /// Corrupts the file at a non-zero byte, since zeros may be unused space. Returns the offset, or `None` if nothing
+    /// changed. `earlier` is an old version of the file.
     pub(super) fn inflict(self, file: &Path, earlier: &[u8], rng: &mut impl Rng) -> Result<Option<usize>> {
         let sound = fs::read(file)?;
         let written: Vec<_> = (0..sound.len()).filter(|at| sound[*at] != 0).collect();
@@ -54,10 +54,10 @@ impl Damage {
     }
 }
 
-/// Changes the value of a key behind the back of a member that does not run.
+/// Changes a key's value directly in a stopped member's store.
 ///
 /// # Errors
-/// If it has no such key.
+/// Fails if the key is missing.
 pub fn tamper(member: &Path, key: &[u8]) -> Result<()> {
     let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..EngineOptions::default() };
     let engine = Engine::open(&member.join("kv"), &options)?;

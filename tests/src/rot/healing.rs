@@ -1,5 +1,4 @@
-//! The same damages, done to one of three members while the others serve. It is started again whenever it ends, as a supervisor
-//! would, and nothing else is done for it.
+//! Corrupts one of three members while the others serve. The member gets no help except supervisor-style restarts.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -17,13 +16,13 @@ use crate::{
     process::{Kind, Server},
 };
 
-/// One that finds the damage, one that heals it, and one to spare.
+/// One start to detect the damage, one to repair it, and one spare.
 const STARTS: usize = 3;
 const PATIENT: usize = 2;
 
 pub(super) struct Ward {
     cluster: Growing,
-    /// The patient's folder as it was long before, and just before the damage.
+    /// Copies of the victim's data directory: an old one, and one from just before the damage.
     earlier: PathBuf,
     sound: PathBuf,
 }
@@ -46,7 +45,7 @@ impl Ward {
         let mut server = member.server.take().context("it runs")?;
         let stopped = tokio::task::spawn_blocking(move || server.stop().map(|status| (status, server.log()))).await??;
         ensure!(stopped.0.success(), "it did not end well: {}", stopped.1);
-        // A member is healed three times; then its disk is for a person to look at.
+        // Remove quarantined files, because a member repairs itself only three times.
         let files = fs::read_dir(member.data_dir.join("log"))?.flatten().map(|file| file.path());
         files.filter(|file| file.to_string_lossy().contains(".aside-")).try_for_each(fs::remove_file)?;
         copy(&member.data_dir, &self.sound)
@@ -94,7 +93,7 @@ impl Ward {
         Ok(Fate::Refused)
     }
 
-    /// Whether the patient reads all that it has, without ending.
+    /// Returns whether the victim can read all its data without exiting.
     async fn answers(&self, right: &[Vec<u8>]) -> Result<bool> {
         let mut answers = Vec::new();
         let asked = in_time("answer", async {
@@ -107,7 +106,7 @@ impl Ward {
     }
 }
 
-/// Writes that change no key, until one fails.
+/// Sends no-op writes until one fails.
 async fn serve(mut client: Client) -> Result<()> {
     let mut beats = tokio::time::interval(Duration::from_millis(50));
     loop {

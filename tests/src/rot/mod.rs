@@ -1,9 +1,9 @@
-//! The real binary on files that were damaged: every kind of file, in every way of `damage`, one at a time.
+//! Runs the real binary on corrupted files: each file kind with each kind of `damage`, one at a time.
 //!
-//! There are four good ends ([`Fate`]), and a wrong answer is none of them, nor is a panic or a member that hangs. A
-//! refusal must also do no harm: with the file put back, everything is there.
+//! Four outcomes are acceptable ([`Fate`]). A wrong response, a panic or a hang is a failure. A rejected start must do
+//! no harm: restoring the file must restore all data.
 //!
-//! *Not here*: damage to a member that runs (process test `calm`); archives on their way (`archive_torture`).
+//! The process test `calm` covers corruption of a running member, and `archive_torture` covers snapshots in transit.
 
 mod damage;
 mod healing;
@@ -30,7 +30,7 @@ use healing::Ward;
 pub use subject::{SHORT_LOG, fill_log};
 use subject::{Subject, ask, copy};
 
-/// Kinds of files, by a part of their names, and how often each has its turn. `LOG` and `LOCK` are never read.
+/// File name patterns and their weights. `LOG` and `LOCK` are never read.
 const KINDS: [(&str, usize); 11] = [
     (".seg", 5),
     (".sst", 5),
@@ -44,41 +44,41 @@ const KINDS: [(&str, usize); 11] = [
     ("IDENTITY", 1),
     ("backup", 1),
 ];
-/// What a member's last words have that knows why it ends (`conclave_server::failure`).
+/// Marks an exit with a named cause in the log (`conclave_server::failure`).
 const NAMED: &str = "{\"cause\":";
 
-/// What became of a damage.
+/// The outcome of a corruption.
 #[derive(Clone, Copy, Debug)]
 pub enum Fate {
     /// The member did not start, and named a cause; or the backup was not restored.
     Refused,
-    /// It ended when it read the place, named a cause, and had answered right until then.
+    /// The member responded correctly until it read the damage, then exited with a named cause.
     Stopped,
-    /// Every answer was right: there was a second copy, or nothing needs these bytes.
+    /// All responses were correct: the bytes were redundant or unused.
     Harmless,
-    /// Among others: it found the damage, and is whole again.
+    /// A cluster member detected and repaired the damage.
     Healed,
 }
 
-/// For each kind of file, how often each [`Fate`] was met.
+/// Counts of each [`Fate`] by file kind.
 #[derive(Debug, Default)]
 pub struct Report {
     pub fates: BTreeMap<&'static str, [usize; 4]>,
-    /// What was none of them.
+    /// Unacceptable outcomes.
     pub violations: Vec<anyhow::Error>,
 }
 
 impl Report {
-    /// Damages that were tried.
+    /// Returns the number of corruptions tested.
     #[must_use]
     pub fn count(&self) -> usize {
         self.fates.values().flatten().sum::<usize>() + self.violations.len()
     }
 
-    /// One member from this seed, and so many damages of it. Those of odd seeds were killed, the others stopped.
+    /// Tests `damages` corruptions of a single member. It is killed first for odd seeds, and stopped cleanly otherwise.
     ///
     /// # Errors
-    /// If the member cannot be made.
+    /// Fails if the member cannot be created.
     pub async fn round(&mut self, seed: u64, damages: usize) -> Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let subject = Subject::make(seed % 2 == 1, &mut rng).await?;
@@ -92,10 +92,10 @@ impl Report {
         Ok(())
     }
 
-    /// The same with one of three members, which is to heal.
+    /// Tests corruptions of one of three members, which should repair itself.
     ///
     /// # Errors
-    /// If the cluster cannot be made.
+    /// Fails if the cluster cannot be created.
     pub async fn round_among_others(&mut self, seed: u64, damages: usize) -> Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut ward = Ward::make(&mut rng).await?;
@@ -108,7 +108,7 @@ impl Report {
         Ok(())
     }
 
-    /// Damages that left the votes whole and a member in need of a person all the same.
+    /// Counts corruptions that left the HardState intact but still needed manual repair.
     #[must_use]
     pub fn unhealed(&self) -> usize {
         self.fates
@@ -130,7 +130,7 @@ fn turns() -> impl Iterator<Item = &'static str> {
     KINDS.iter().flat_map(|(kind, times)| std::iter::repeat_n(*kind, *times)).cycle()
 }
 
-/// Which file of the data folder it was, and what was done to it.
+/// Corrupts one file of this kind. Returns its path and a description.
 fn damage_one(data: &Path, earlier: &Path, kind: &str, rng: &mut impl Rng) -> Result<(PathBuf, String)> {
     let mut such = files(data, Path::new(""))?;
     such.retain(|file| file.to_string_lossy().contains(kind));
@@ -156,7 +156,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Relative to the data folder.
+/// Lists files recursively, relative to `data`.
 fn files(data: &Path, folder: &Path) -> Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(data.join(folder))? {

@@ -1,4 +1,4 @@
-//! A member that has lived a little, and everything that it can be asked.
+//! Builds a member with some history, and queries all its state.
 
 use std::{
     fs,
@@ -19,31 +19,31 @@ use crate::{
     process::{Kind, Options, Server},
 };
 
-/// Flags by which a log soon has several segments, is cut, and takes files again.
+/// Flags that make the log rotate, truncate and recycle segments quickly.
 pub const SHORT_LOG: [&str; 4] =
     ["--log-segment-bytes=65536", "--max-request-bytes=16384", "--snapshot-count=400", "--snapshot-catchup-entries=50"];
-/// Writes of each of its lives.
+/// Writes per boot.
 const WRITES: usize = 250;
 const KEYS: usize = 200;
 const LEASE: i64 = 7;
 
-/// The only member of a cluster, which does not run: what it loses nobody gives back, so nothing hides a wrong answer.
+/// A stopped single member. No peer can restore its data and so mask a wrong response.
 pub(super) struct Subject {
     growing: Growing,
-    /// Its data folder with a `backup` in it, and the same as it was in an earlier life.
+    /// The intact data directory, including a `backup`, and a copy from an earlier boot.
     pub(super) sound: PathBuf,
     pub(super) earlier: PathBuf,
-    /// What it said before anything was damaged.
+    /// The responses before any corruption.
     pub(super) answers: Vec<Vec<u8>>,
 }
 
 impl Subject {
-    /// `killed`: its last writes are in the log alone. Otherwise it was stopped, and flushed its state.
+    /// Builds the member. If `killed`, its last writes are only in the log; otherwise its state is flushed.
     pub(super) async fn make(killed: bool, rng: &mut impl Rng) -> Result<Self> {
         let mut growing = Growing::begin(Kind::Conclave, &SHORT_LOG)?;
         let data = growing.members[0].data_dir.clone();
         let (sound, earlier) = (data.with_extension("sound"), data.with_extension("earlier"));
-        // So that it knows a peer.
+        // Give the member a known peer.
         let learner = growing.add(0, true).await?;
         growing.remove(0, growing.has_started(0, learner).await?).await?;
         growing.kill(learner)?;
@@ -51,11 +51,11 @@ impl Subject {
         for life in 0..3 {
             write(&mut growing.client(0).await?, WRITES, life == 1, rng).await?;
             if life == 2 {
-                // A flush that the list of files ends with, on whose word the log is cut.
+                // End the manifest with a flush that the log truncation depends on.
                 fill_log(&growing.client(0).await?, &data).await?;
             }
             let mut server = growing.members[0].server.take().context("it runs")?;
-            // Beside this runtime, which has connections to close that the member waits for.
+            // Do not block this runtime: the member waits for it to close connections.
             ensure!(
                 tokio::task::spawn_blocking(move || server.stop()).await??.success(),
                 "the member did not end well"
@@ -66,7 +66,8 @@ impl Subject {
         if killed {
             write(&mut growing.client(0).await?, WRITES, false, rng).await?;
             growing.kill(0)?;
-            // A start marks all that it finds as durable. What no mark names yet is not told from a torn tail, by design.
+            // A restart advances the sync watermark. Above it, corruption is by design indistinguishable from an
+            // interrupted write.
             growing.start(0)?;
         }
         let mut answers = Vec::new();
@@ -81,21 +82,21 @@ impl Subject {
         Ok(Self { growing, sound, earlier, answers })
     }
 
-    /// Starts it on a copy of its folder.
+    /// Starts the member on a copy of its data directory.
     pub(super) fn start(&self, data: &Path) -> Result<Server> {
         let options = self.growing.members[0].options.clone();
         Server::start(Kind::Conclave, &Options { data_dir: Some(data.to_owned()), log: None, ..options })
     }
 }
 
-/// A data folder without its ballast, in the place of what was there.
+/// Replaces `to` with a copy of `from`, without the ballast.
 pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
     let _ = (fs::remove_file(from.join("ballast")), fs::remove_dir_all(to));
     ensure!(Command::new("cp").arg("-a").args([from, to]).status()?.success(), "cp failed");
     Ok(())
 }
 
-/// What [`ask`] asks for beside keys.
+/// Creates the lease and role that [`ask`] reads.
 pub(super) async fn furnish(growing: &Growing) -> Result<()> {
     growing.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
     growing.ctl(0, &["role", "add", "reader"])?;
@@ -121,10 +122,10 @@ pub(super) async fn write(client: &mut Client, writes: usize, compacts: bool, rn
     Ok(())
 }
 
-/// Writes entries that change no key until the segments that the log has now are cut, and their files are gone or taken again.
+/// Writes no-op entries until all current log segments are deleted or recycled.
 ///
 /// # Errors
-/// If that does not come about.
+/// Fails on timeout.
 pub async fn fill_log(client: &Client, data: &Path) -> Result<()> {
     let heads = || -> Result<Vec<Vec<u8>>> {
         let files = fs::read_dir(data.join("log"))?.filter_map(|file| fs::read(file.ok()?.path()).ok());
@@ -144,7 +145,7 @@ pub async fn fill_log(client: &Client, data: &Path) -> Result<()> {
     .await
 }
 
-/// Reads every table of the state. Each answer is added as it comes, so that those in front of an error can be judged.
+/// Reads every table. Responses are appended as they arrive, so that those before an error can be checked.
 pub(super) async fn ask(url: &str, answers: &mut Vec<Vec<u8>>) -> Result<()> {
     let mut client = Client::connect(url).await?;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };

@@ -1,6 +1,5 @@
-//! Archives on their way to followers that are behind a cut log. What the raft thread, the carriers and the receivers of
-//! both ends do is decided by the server's own structs; here their frames are moved one by one, late, and cut off now and
-//! then, and either end dies in the middle.
+//! Simulates snapshot transfers to followers that need truncated entries. The server's own types make all decisions.
+//! This module delivers frames one by one, delays them, cuts connections and crashes either end.
 
 use std::collections::VecDeque;
 
@@ -15,48 +14,48 @@ use super::{machine::Machine, schedule::Task, world::World};
 
 /// `carry::PAUSE`.
 const PAUSE_US: u64 = 500_000;
-/// One in how many frames is the last of its connection, or of a process.
+/// Inverse probabilities that a frame ends its connection, or its process.
 const CUT_ONE_IN: u32 = 40;
 const DIES_ONE_IN: u32 = 30;
 
-/// A carrier and the connection that it has.
+/// A snapshot transfer and its connection.
 pub(super) struct Transfer {
     from: usize,
     life: u64,
     outgoing: Outgoing,
     link: Option<Pipe>,
-    /// Of a connection that ended at the sender's end only: the receiver still reads what is in its socket.
+    /// A connection closed only by the sender. The receiver still reads its buffered frames.
     late: Option<Pipe>,
 }
 
 struct Pipe {
-    /// The receiver's.
+    /// The receiver's boot number.
     life: u64,
     from: MemberId,
     incoming: Incoming,
     frames: VecDeque<ToReceiver>,
     answers: VecDeque<ToSender>,
     chunks: u64,
-    /// The receiver wants no more of it; what it said last is on its way.
+    /// The receiver accepts no more frames; its final response is in flight.
     closed: bool,
 }
 
-/// Whose chunk a machine took last.
+/// The source of the last chunk that a machine accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct LastChunk {
     from: MemberId,
-    /// The receiver's.
+    /// The receiver's boot number.
     life: u64,
 }
 
-/// What became of a frame.
+/// The outcome of delivering a frame.
 enum Moved {
     On,
     Died,
 }
 
 impl World {
-    /// A carrier begins.
+    /// Starts a snapshot transfer.
     pub(super) fn archive_goes(&mut self, place: usize, outgoing: Outgoing) {
         let (number, life) = (self.number(), self.machines[place].life);
         self.note(format_args!("m{} sends m{} the whole state", place + 1, outgoing.to));
@@ -64,7 +63,7 @@ impl World {
         self.schedule.after(self.options.archive_us, Task::Archive(number));
     }
 
-    /// A carrier goes on.
+    /// Advances a snapshot transfer by one step.
     pub(super) fn carry_archive(&mut self, number: u64) {
         let Some(mut transfer) = self.transfers.remove(&number) else { return };
         let (from, to) = (transfer.from, Self::place(transfer.outgoing.to));
@@ -97,7 +96,7 @@ impl World {
             return self.answer_arrives(number, transfer, answer);
         }
         let Some(frame) = pipe.frames.pop_front() else {
-            // Nothing is under way any more: the receiver has closed it.
+            // Nothing is in flight, so the receiver has closed the connection.
             transfer.link = None;
             return self.carry_later(number, transfer, PAUSE_US);
         };
@@ -127,14 +126,14 @@ impl World {
         self.schedule.after(delay, Task::Archive(number));
     }
 
-    /// `carry_out`: a connection, as long as the archive is open.
+    /// Connects if the snapshot is still open, like `carry_out`.
     fn open_pipe(&mut self, number: u64, mut transfer: Transfer, to: usize) {
         let sender = self.machines[transfer.from].member.as_ref().expect("it lives");
         if !sender.node.snapshots().is_open(&transfer.outgoing) {
             return;
         }
         let (me, them) = (self.machines[transfer.from].id, self.machines[to].id);
-        // A member whose raft does not run takes nothing.
+        // Only a running or recovering member accepts snapshots.
         let takes = |machine: &Machine| machine.member.is_some() || machine.recovery.is_some();
         if !takes(&self.machines[to]) || !self.reaches(me, them) || !takes(&self.machines[to]) {
             return self.carry_later(number, transfer, PAUSE_US);
@@ -209,7 +208,7 @@ impl World {
         Moved::On
     }
 
-    /// What a connection that is gone at the other end still holds.
+    /// Delivers the buffered frames of a connection that the sender closed.
     fn read_on(&mut self, mut pipe: Pipe, to: usize) {
         while let Some(frame) = pipe.frames.pop_front() {
             match self.frame_arrives(&mut pipe, to, frame) {

@@ -1,5 +1,5 @@
-//! Clients: each has one request under way, at one member, and goes elsewhere when that does not answer. Whatever it asks
-//! and is told is shown to the judge.
+//! Simulated clients. Each has one request in flight, and switches members on failure. The checker sees all requests
+//! and responses.
 
 use std::{fmt, sync::Arc};
 
@@ -28,20 +28,20 @@ use super::{
     world::World,
 };
 
-/// What a client does when nothing answers at a member, until it tries the next one.
+/// Delay before trying another member.
 const RECONNECT_US: u64 = 50_000;
-/// How often watchers and readers of the past look, about.
+/// Mean poll interval of watchers and historical readers.
 const LOOK_US: u64 = 60_000;
 
 pub(super) struct Client {
-    /// Where it asks.
+    /// Index of the current member.
     member: usize,
     pub(super) busy: bool,
-    /// A write of unknown outcome that it will make again.
+    /// A write with unknown outcome, to be retried.
     again: Option<Write>,
-    /// Requests that must still be answered before a healed cluster counts as such.
+    /// Requests that must still succeed after healing.
     pub(super) owed: u32,
-    /// Who it is, as it was told when it showed its password.
+    /// The identity from the last authentication.
     pub(super) token: Option<Caller>,
 }
 
@@ -67,21 +67,21 @@ pub(super) enum Asked {
     EarlyRead {
         op: Op,
     },
-    /// More time for a lease, or less.
+    /// Renews or shortens a lease.
     Lease {
         lease: LeaseId,
         wish: LeaseWish,
         called: Vec<(MemberId, u64)>,
     },
-    /// Who the members are.
+    /// Lists the members.
     Members {
         op: Op,
     },
-    /// A newcomer: who am I? And its claim, which stands in the log if it counts.
+    /// A new member's join request. A successful claim is recorded in the log.
     Who(JoinAsk),
 }
 
-/// Who waits for an answer.
+/// The requester that waits for a response.
 #[derive(Clone, Copy)]
 pub(super) enum Asker {
     Client(usize),
@@ -90,12 +90,12 @@ pub(super) enum Asker {
         place: usize,
         life: u64,
     },
-    /// A client that takes a lock in turns, in one of its sessions.
+    /// A lock client, in one of its sessions.
     Holder {
         at: usize,
         life: u64,
     },
-    /// The member that has its stream.
+    /// The member that serves a lock client's stream.
     Stream {
         at: usize,
         life: u64,
@@ -123,7 +123,7 @@ impl fmt::Display for Asker {
     }
 }
 
-/// One attempt under way.
+/// One attempt in flight.
 pub(super) struct Pending {
     pub(super) by: Asker,
     pub(super) member: usize,
@@ -228,7 +228,7 @@ impl World {
         self.write(Asker::Client(client), member, write);
     }
 
-    /// What is no client's.
+    /// Proposes a command for a requester other than a regular client.
     pub(super) fn propose_as(&mut self, by: Asker, member: usize, op: Op, command: Kind) {
         self.write(by, member, Write { op, command, idempotency: Bytes::new(), caller: None, attempts: 0 });
     }
@@ -313,7 +313,7 @@ impl World {
         }
     }
 
-    /// The client will never know, or asks again under its key.
+    /// Records an unknown outcome, or schedules a retry with the idempotency key.
     pub(super) fn unknown(&mut self, pending: Pending) {
         self.counts.unknown += 1;
         match pending.asked {
@@ -328,7 +328,7 @@ impl World {
         self.go_on(pending.by, false);
     }
 
-    /// Whoever was at a member that died.
+    /// Disconnects all clients of a crashed member.
     pub(super) fn cut_off(&mut self, member: usize) {
         let lost: Vec<_> = self.requests.extract_if(.., |_, request| request.pending.member == member).collect();
         lost.into_iter().for_each(|(_, request)| self.unknown(request.pending));
@@ -367,7 +367,7 @@ impl World {
         self.show(Asker::Client(client), member, op, &view, range);
     }
 
-    /// Answers a read from a view, if who asks may have it by the rights that stand there.
+    /// Serves a read from `view` if its permissions allow the caller.
     pub(super) fn show(&mut self, by: Asker, member: usize, op: Op, view: &ReadView, range: KeyRange) {
         self.see(&Seen::Served(self.machines[member].id, view.applied));
         let caller = self.caller(by, member);

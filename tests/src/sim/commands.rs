@@ -1,5 +1,5 @@
-//! What simulated clients ask for. Few keys, so that they collide; values that occur once, so that each effect can be
-//! told from every other.
+//! Generates client commands. Keys are few, so that they collide. Values are unique, so that each effect is
+//! identifiable.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -18,7 +18,7 @@ pub(super) fn key(rng: &mut impl Rng) -> Bytes {
     Bytes::from(format!("k{:02}", rng.random_range(0..KEYS)))
 }
 
-/// An end behind `key` in one case of two.
+/// Returns a random range end half of the time.
 pub(super) fn range_end(rng: &mut impl Rng) -> Bytes {
     if rng.random() { Bytes::new() } else { key(rng) }
 }
@@ -27,9 +27,9 @@ pub(super) fn range_end(rng: &mut impl Rng) -> Bytes {
 #[derive(Debug)]
 pub(super) struct Leases {
     known: [i64; LEASES],
-    /// Ids are granted again when their lease is gone: an expiry on its way must not hit the new one.
+    /// Reuse IDs, to check that an in-flight expiry does not hit the new lease.
     reuse: bool,
-    /// Whose end was asked for last.
+    /// The last ID chosen for revocation.
     revoked: Option<i64>,
 }
 
@@ -42,7 +42,7 @@ impl Leases {
         LeaseId(self.known[rng.random_range(0..LEASES)].max(1))
     }
 
-    /// Where ids are used again, there is much of it, and soon: a lease is revoked and granted while it runs out.
+    /// With ID reuse, often revokes and regrants a lease, to race with its expiry.
     fn again(&mut self, rng: &mut impl Rng) -> Option<Kind> {
         if !self.reuse || !rng.random_ratio(1, 5) {
             return None;
@@ -76,8 +76,8 @@ fn delete(rng: &mut impl Rng) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key(rng), range_end: range_end(rng), prev_kv: rng.random() }
 }
 
-/// A valid transaction: at most one write of any key in a branch. Some read what was, which may be compacted, or what is
-/// yet to come.
+/// Generates a valid transaction, which writes each key at most once per branch. Some read past, compacted or future
+/// revisions.
 fn txn(rng: &mut impl Rng, leases: &Leases, unique: u64, revision: Revision) -> pb::TxnRequest {
     let op = |request| pb::RequestOp { request: Some(request) };
     let compare = pb::Compare {
@@ -107,7 +107,7 @@ pub(super) fn random(rng: &mut impl Rng, leases: &mut Leases, unique: u64, revis
     }
     match rng.random_range(0..100) {
         0..55 => Kind::Put(put(rng, leases, unique)),
-        // Behind the keys of others, and few enough to be read.
+        // Numbered keys extend the regular keys. Keep them few enough to read.
         55..57 => {
             let put = pb::PutRequest { prev_kv: false, ..put(rng, leases, unique) };
             Kind::PutNumbered(PutNumbered { put: Some(put) })

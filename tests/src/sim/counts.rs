@@ -1,11 +1,11 @@
-//! What a campaign met. A campaign that met too little proves nothing.
+//! Coverage counters for a simulation campaign.
 
-/// So many runs meet everything that can be met.
+/// The number of runs expected to cover the uncommon events.
 const CAMPAIGN: u64 = 100;
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident: $text:literal, $when:ident;)*) => {
-        /// What happened in one run, or in several.
+        /// Event counts of one or more runs.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Counts {
             $($(#[$doc])* pub $name: u64,)*
@@ -16,7 +16,7 @@ macro_rules! counts {
                 $(self.$name += other.$name;)*
             }
 
-            /// One line each.
+            /// Formats one line per counter.
             #[must_use]
             pub fn report(&self) -> String {
                 let mut out = String::new();
@@ -24,7 +24,7 @@ macro_rules! counts {
                 out
             }
 
-            /// What should have happened in a campaign and did not. `sole`: all its clusters were of one member.
+            /// Returns the required events that never occurred. `sole` means that all clusters had one member.
             #[must_use]
             pub fn missing(&self, sole: bool) -> Vec<&'static str> {
                 let mut out = Vec::new();
@@ -35,9 +35,9 @@ macro_rules! counts {
     };
     (@due always, $sole:ident, $runs:expr) => { true };
     (@due many, $sole:ident, $runs:expr) => { !$sole };
-    // What needs a rare option and a rare moment.
+    // Needs a rare option and rare timing.
     (@due seldom, $sole:ident, $runs:expr) => { !$sole && $runs >= CAMPAIGN };
-    // One seed in twenty has them.
+    // One seed in twenty runs recipes.
     (@due with_recipes, $sole:ident, $runs:expr) => { $runs >= 4 * CAMPAIGN };
     // It takes seven seconds without a leader, or more clients than there are.
     (@due rarely, $sole:ident, $runs:expr) => { false };

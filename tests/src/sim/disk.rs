@@ -1,11 +1,11 @@
-//! A disk that keeps its promises to the letter and not one bit more.
+//! A simulated disk with only the minimum durability guarantees.
 //!
-//! What was written is visible at once, and durable only after the file was synced; names only after their folder was.
-//! When the power goes, each 512-byte sector that was written since the last sync independently holds any of the
-//! versions it had since then, the synced one included; each creation, renaming and removal that was not synced has
-//! happened or has not. After a failed sync the sectors count as clean without being durable, as on Linux file systems.
+//! Writes are visible immediately, and durable after a file sync. Names are durable after a directory sync. On power
+//! loss, each unsynced 512-byte sector independently keeps any version since the last sync, including the synced one.
+//! Each unsynced create, rename and unlink may or may not persist. As on Linux, a failed sync marks sectors clean
+//! without making them durable.
 //!
-//! The chooser is a function `pick(n) -> 0..n`, so that one test draws from a seed and another walks all subsets.
+//! Choices come from a function `pick(n) -> 0..n`, so tests can use a seed or enumerate all subsets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +15,10 @@ use std::{
 
 use conclave_server::node::log::LogIo;
 
-/// The unit that a disk writes whole or not at all.
+/// The atomic write unit.
 pub const SECTOR: usize = 512;
 
-/// What happens at a chosen call.
+/// A fault injected into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The process dies in the middle of the call: a write is under way, a sync has not finished. Every later call
@@ -28,7 +28,7 @@ pub enum Fault {
     Error,
 }
 
-/// What the disk went through. A test that meets too little of it proves nothing.
+/// Coverage counters for disk faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub power_losses: u64,
@@ -43,13 +43,13 @@ pub struct Counts {
     pub flips: u64,
 }
 
-/// A disk with folders; clones share it.
+/// A disk with directories. Clones share state.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
 }
 
-/// One folder of the disk, as the log sees it.
+/// One directory of the disk.
 #[derive(Clone)]
 pub struct SimFolder {
     disk: SimDisk,
@@ -73,14 +73,14 @@ struct State {
     full: bool,
     calls: u64,
     plan: Option<(u64, Fault)>,
-    /// The process dies in the next sync of this folder.
+    /// The process dies in the next file sync in this directory.
     dies_in_sync: Option<String>,
     counts: Counts,
 }
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// What a reader sees. Both are shared until they are written: to copy them for each fork took a quarter of a run.
+    /// The visible contents. Both buffers are copy-on-write, to keep forks cheap.
     bytes: Arc<Vec<u8>>,
     durable: Arc<Vec<u8>>,
     /// Versions of each sector since the last sync, oldest first.
@@ -107,7 +107,7 @@ impl SimDisk {
         Self::default()
     }
 
-    /// A folder, made durably if there is none of that name.
+    /// Returns a directory, creating it durably if needed.
     #[must_use]
     pub fn folder(&self, name: &str) -> SimFolder {
         self.state().folders.entry(name.to_owned()).or_default();
@@ -118,7 +118,7 @@ impl SimDisk {
     #[must_use]
     pub fn fork(&self) -> Self {
         let state = self.state();
-        // Files that nobody can open any more stay behind as empty ones: a long run has many.
+        // Replace unreachable files with empty ones; a long run has many.
         let alive: BTreeSet<_> = state.folders.values().flat_map(Folder::inodes).collect();
         let inode = |(number, inode): (usize, &Inode)| match alive.contains(&number) {
             true => inode.clone(),
@@ -158,12 +158,12 @@ impl SimDisk {
         self.state().plan = None;
     }
 
-    /// Plans a death in the next sync of a file in the folder: what was written is not synced yet.
+    /// Plans a crash in the directory's next file sync, before the data is durable.
     pub fn die_in_next_sync(&self, folder: &str) {
         self.state().dies_in_sync = Some(folder.to_owned());
     }
 
-    /// Whether the process died in a call, and the disk does nothing any more until somebody notices.
+    /// Returns whether the process died in a call. All calls fail until the crash is handled.
     #[must_use]
     pub fn is_off(&self) -> bool {
         self.state().dead
@@ -174,8 +174,7 @@ impl SimDisk {
         self.state().counts
     }
 
-    /// The process dies and the machine lives on: what was written stays visible, and what was not synced can still be
-    /// lost later.
+    /// Kills only the process. Writes stay visible, and unsynced ones can still be lost later.
     pub fn kill(&self) {
         let mut state = self.state();
         state.life += 1;
@@ -191,7 +190,7 @@ impl SimDisk {
         self.state().inodes.iter().map(|inode| inode.dirty.len()).sum()
     }
 
-    /// The power goes, and comes back. `pick(n)` chooses below `n`; 0 always means "lost".
+    /// Simulates a power loss. `pick(n)` chooses below `n`; 0 always means "lost".
     pub fn power_off(&self, pick: &mut dyn FnMut(usize) -> usize) {
         let mut state = self.state();
         state.life += 1;
@@ -214,8 +213,8 @@ impl SimDisk {
         counts.names_lost += u64::from(names_lost);
     }
 
-    /// The power goes, and of what was not synced in a folder there is later just what `stays`, by its place in its file;
-    /// names are all as they were given. Returns whether something stayed, and whether something was lost.
+    /// Simulates a power loss that keeps this directory's names, and its unsynced sectors whose offset satisfies
+    /// `stays`. Returns whether any sector was kept, and whether any was lost.
     pub fn power_off_but(&self, folder: &str, stays: impl Fn(usize) -> bool) -> (bool, bool) {
         let mut state = self.state();
         let (mut kept, mut lost) = (false, false);
@@ -240,10 +239,10 @@ impl SimDisk {
         (kept, lost)
     }
 
-    /// Changes one durable bit behind everybody's back.
+    /// Silently flips a durable bit.
     ///
     /// # Panics
-    /// If there is no such file or it is shorter.
+    /// If the file is missing or too short.
     pub fn flip(&self, folder: &str, name: &str, byte: usize, bit: u8) {
         let mut state = self.state();
         let inode = state.folders[folder].names[name];
@@ -252,10 +251,10 @@ impl SimDisk {
         state.counts.flips += 1;
     }
 
-    /// Puts bytes where nobody wrote them.
+    /// Simulates a misdirected write.
     ///
     /// # Panics
-    /// If there is no such file, or no such place in it.
+    /// If the file is missing or too short.
     pub fn misdirect(&self, folder: &str, name: &str, at: usize, stray: &[u8]) {
         let mut state = self.state();
         let inode = state.folders[folder].names[name];
@@ -266,10 +265,10 @@ impl SimDisk {
         state.counts.flips += 1;
     }
 
-    /// Zeros a file from a byte on, behind everybody's back.
+    /// Silently zeros a file from an offset.
     ///
     /// # Panics
-    /// If there is no such file.
+    /// If the file is missing.
     pub fn erase(&self, folder: &str, name: &str, from: usize) {
         let mut state = self.state();
         let inode = state.folders[folder].names[name];
@@ -280,7 +279,7 @@ impl SimDisk {
         state.counts.flips += 1;
     }
 
-    /// Every file of a folder with what a reader sees; nothing where no such folder was ever used.
+    /// Returns the visible contents of a directory's files, or none if it does not exist.
     #[must_use]
     pub fn files(&self, folder: &str) -> BTreeMap<String, Vec<u8>> {
         let state = self.state();
@@ -320,7 +319,7 @@ impl Inode {
             }
             let at = sector * SECTOR;
             let version = &versions[choice - 1];
-            // Beyond a length that was lost there is nothing.
+            // If the new length was lost, so is the data past the old one.
             let end = self.durable.len().min(at + version.len());
             if at < end {
                 Arc::make_mut(&mut self.durable)[at..end].copy_from_slice(&version[..end - at]);
@@ -395,7 +394,7 @@ impl SimFolder {
         if state.dead { Err(io::Error::other("the machine is off")) } else { Ok(state) }
     }
 
-    /// Begins a call that changes something; the fault planned for it, if any, is the caller's to carry out.
+    /// Starts a mutating call and returns any planned fault for the caller to apply.
     fn change(&self) -> io::Result<(MutexGuard<'_, State>, Option<Fault>)> {
         let mut state = self.alive()?;
         state.calls += 1;
@@ -414,7 +413,7 @@ impl SimFolder {
     }
 }
 
-/// What the call reports: whatever it did, a fault makes it fail.
+/// Returns an error if there was a fault, even if the call took effect.
 fn outcome<T>(done: T, fault: Option<Fault>) -> io::Result<T> {
     match fault {
         None => Ok(done),

@@ -1,10 +1,12 @@
-//! R12: when nothing goes wrong any more, the cluster gets on. Everybody runs, hears everybody and has caught up; whatever
-//! was asked is answered; watchers are told; leases end; and all stores are equal.
+//! Checks liveness after all faults stop.
 //!
-//! X5: whoever wants the lock has it once more.
+//! R12: all members run, connect and catch up, requests complete, watchers get their events, leases expire, and all
+//! stores are equal.
 //!
-//! L3: a lease that nobody renews ends in time. What is in time while members die and links break nobody can say; so it is
-//! asked here, from the moment when all follow one leader and no client has anything to ask any more.
+//! X5: every lock client acquires the lock once more.
+//!
+//! L3: an unrenewed lease expires in time. No bound holds during faults, so timing starts when all members follow one
+//! leader and all clients are done.
 
 use std::collections::BTreeSet;
 
@@ -24,11 +26,10 @@ use super::{
     world::World,
 };
 
-/// Virtual time in which a healed cluster must have come to rest: the longest wait of a client (7 s), then elections, a
-/// lease of two seconds that a new leader began anew, and all of it on slow disks and slow clocks.
+/// Virtual time for a healed cluster to settle. Covers the client timeout (7 s), elections, and a 2 s lease restarted
+/// by a new leader, with slow disks and clocks.
 const REST_US: u64 = 60_000_000;
-/// How long a lease may be there from then on: its TTL of two seconds anew, as if it had been renewed at that moment, or an
-/// expiry that was lost and is handed out again after three, on the slowest clock; and a second.
+/// Deadline for leases to expire: a full 2 s TTL or the 3 s retry of a lost expiry, on the slowest clock, plus 1 s.
 const LATE_US: u64 = 3_000_000 * 5 / 4 + 1_000_000;
 /// Requests of each client that must be answered: a write and a read.
 const OWED: u32 = 2;
@@ -76,7 +77,7 @@ impl World {
         let truth = self.judge.truth();
         let (applied, table) = (truth.applied(), truth.table());
         let there = self.voters_there();
-        // Whoever was never added goes on asking; whoever was removed must have learned of it.
+        // A member that was never added keeps trying to join. A removed member must have learned of its removal.
         self.pending().all(Pending::is_of_newcomer)
             && truth.last().is_none_or(|last| last.alarms.is_empty())
             && table.config.outgoing.is_empty()
@@ -101,7 +102,7 @@ impl World {
             })
     }
 
-    /// Whom all members follow, if nobody has anything to ask any more.
+    /// Returns the leader that all members follow, once all clients are done.
     fn led_by(&self) -> Option<MemberId> {
         if !self.clients.iter().all(super::clients::Client::is_done) || !self.holders.iter().all(Holder::is_done) {
             return None;
@@ -112,7 +113,7 @@ impl World {
         (tells_time && leaders.all(|leader| leader == Some(first))).then_some(first)
     }
 
-    /// As whoever has applied most knows.
+    /// Returns the lowest lease count among the members.
     fn leases(&self) -> usize {
         self.members()
             .filter_map(|machine| machine.member.as_ref())
@@ -127,7 +128,7 @@ impl World {
         self.machines.iter().filter(move |machine| !machine.is_out() && table.members.contains_key(&machine.id))
     }
 
-    /// Those of them that vote.
+    /// Returns the voters that can take part.
     pub(super) fn voters_there(&self) -> BTreeSet<MemberId> {
         let voters = &self.judge.truth().table().config.voters;
         self.members().map(|machine| machine.id).filter(|member| voters.contains(member)).collect()
@@ -140,7 +141,7 @@ impl World {
         format!("no rest: {} requests wait, {} watchers are behind", self.requests.len(), behind.count())
     }
 
-    /// All stores are equal, to the last version that is not compacted.
+    /// Checks that all stores are equal, including uncompacted history.
     fn settle(&mut self) {
         self.note(format_args!("settled"));
         let hashed = |state: &conclave_server::state::State| {

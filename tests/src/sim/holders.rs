@@ -1,7 +1,7 @@
-//! Clients that take a lock in turns, each with a session, by the functions that ship: the client's pulse, the member's promises, the
-//! leader's clock and the line. Only the stream between the two is simulated: what goes over it takes its time, and either end may be gone.
+//! Simulated clients that contend for a lock, each with a session. Heartbeats, session timing, lease expiry and the
+//! wait queue use production code. Only the stream is simulated, with delays and failures at either end.
 //!
-//! They are there only if clocks run alike: a promise is made on one clock and kept on another, and they may differ by a thousandth.
+//! They run only when clock rates match, because session guarantees tolerate only 0.1% drift.
 
 use bytes::Bytes;
 use conclave_client::{Heartbeat, State};
@@ -33,17 +33,17 @@ use super::{
 
 pub(super) const HOLDERS: usize = 3;
 
-/// All keys of the line begin so.
+/// Key prefix of the wait queue.
 const LINE: &str = "lock/";
-/// What only the holder may write: its fencing token.
+/// The protected key, where the holder writes its fencing token.
 pub(super) const RESOURCE: &[u8] = b"resource";
-/// Its value begins so, unlike any other.
+/// A prefix unique to the protected key's values.
 pub(super) const TOKEN: &str = "token ";
 const BEAT_US: u64 = 100_000;
-/// Higher than those of other leases.
+/// The first session ID, above all other lease IDs.
 const FIRST_SESSION: u64 = 1 << 40;
 
-/// The whole line of the lock.
+/// Returns the key range of the wait queue.
 pub(super) fn line() -> KeyRange {
     KeyRange::parse(&Bytes::from_static(LINE.as_bytes()), &Bytes::from_static(b"lock0"))
 }
@@ -52,13 +52,13 @@ fn terms() -> Terms {
     Terms::new(2_000, 300, 0).expect("in range")
 }
 
-/// What the holder has of the lock.
+/// A client's lock state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lock {
     Nothing,
-    /// It has asked for a place in the line.
+    /// Has requested a queue entry.
     Enters,
-    /// A place in the line, by the revision that made it.
+    /// Queued, with the entry's create revision.
     Waits(Revision),
     Held {
         token: Revision,
@@ -68,23 +68,23 @@ enum Lock {
 
 /// A client, and the member's end of its stream.
 pub(super) struct Holder {
-    /// Counts its sessions: what belongs to an earlier one is nothing to it.
+    /// Session counter, used to ignore events of earlier sessions.
     life: u64,
     member: usize,
     session: Option<LeaseId>,
     stream: u64,
-    /// When the request was made that the member waits for, on its clock.
+    /// Start time of the pending request, on the member's clock.
     asked_ms: u64,
-    /// The member has asked the leader for more time.
+    /// A renewal is in flight to the leader.
     renewing: bool,
     hold: Option<Hold>,
     pulse: Heartbeat,
     lock: Lock,
-    /// Number of its place in the line.
+    /// Sequence number of the waiter key.
     place: u64,
-    /// A write is under way.
+    /// A write is in flight.
     busy: bool,
-    /// Turns that it must still have before it may rest.
+    /// Acquisitions still required after healing.
     owed: u32,
 }
 
@@ -99,17 +99,17 @@ impl Holder {
         self.owed = 1;
     }
 
-    /// It has nothing, and wants nothing.
+    /// Returns whether the client has no session or work left.
     pub(super) fn is_done(&self) -> bool {
         self.owed == 0 && self.session.is_none() && !self.busy
     }
 
-    /// Its session, and until when that is safe.
+    /// Returns the session ID and its safe-until time.
     pub(super) fn promise(&self) -> Option<(i64, u64)> {
         Some((self.session?.0, self.pulse.safe_until_ms()))
     }
 
-    /// Its token, if it believes that nobody else has the lock.
+    /// Returns the token if the client believes that it holds the lock.
     fn believes(&self, now_ms: u64) -> Option<Revision> {
         match self.lock {
             Lock::Held { token, .. } if self.pulse.state(now_ms) == State::Alive => Some(token),
@@ -122,7 +122,7 @@ impl Holder {
         Bytes::from(format!("{LINE}{session:x}{}", suffix(self.place, Rule::Holders(1))))
     }
 
-    /// Takes the next place, and gives these back with the same request.
+    /// Builds a transaction that joins the queue and releases `left`.
     fn enter(&self, left: &[ReleaseRequest]) -> Kind {
         let lease = self.session.map_or(0, |session| session.0);
         let put = pb::PutRequest { key: self.key(), lease, ..Default::default() };
@@ -136,7 +136,7 @@ impl World {
         self.schedule.now_us() / 1_000
     }
 
-    /// What a holder does next.
+    /// Runs a holder's next step.
     pub(super) fn holder(&mut self, at: usize) {
         let later = self.rng.random_range(BEAT_US / 2..=BEAT_US * 3 / 2);
         self.schedule.after(later, Task::Holder(at));
@@ -186,14 +186,14 @@ impl World {
         self.propose_as(Asker::Holder { at, life }, member, op, command);
     }
 
-    /// How a write of a holder ended; none: nobody knows.
+    /// Handles the result of a holder's write. `None` means an unknown outcome.
     pub(super) fn holder_answered(&mut self, at: usize, life: u64, answer: Option<&Answer>) {
         if self.holders[at].life != life {
             return;
         }
         self.holders[at].busy = false;
         let Some(Answer::Write { reply: Ok(reply), revision, .. }) = answer else {
-            // A session that did not begin may have, and ends by itself; with a place or a release it is the same.
+            // A grant, queue entry or release may have taken effect. Session expiry cleans up.
             return self.abandon(at);
         };
         use conclave_server::state::Reply;
@@ -215,7 +215,7 @@ impl World {
         }
     }
 
-    /// A beat on its way to the member.
+    /// Sends a heartbeat to the member.
     fn beat(&mut self, at: usize) {
         let now_ms = self.true_ms();
         let holder = &mut self.holders[at];
@@ -224,13 +224,13 @@ impl World {
         self.schedule.after(delay, Task::Beat { at, life, stream, number });
     }
 
-    /// One way of a stream: now and then a packet is sent twice.
+    /// Returns a one-way stream delay, with occasional retransmission.
     fn stream_us(&mut self) -> u64 {
         let usual = self.options.network_us;
         if self.options.loss && self.rng.random_ratio(1, 20) { 200_000 } else { self.rng.random_range(0..=usual * 2) }
     }
 
-    /// The member answers, and asks the leader when the time has come.
+    /// The member responds to a heartbeat, and renews the lease when due.
     pub(super) fn beat_arrives(&mut self, at: usize, life: u64, stream: u64, number: u64) {
         let member = self.holders[at].member;
         if self.is_paused(member) {
@@ -253,7 +253,7 @@ impl World {
         self.schedule.after(delay, Task::Promise { at, life, stream, number, safe_ms });
     }
 
-    /// What an earlier stream says, nobody reads.
+    /// Delivers a heartbeat response, unless its stream was replaced.
     pub(super) fn promise_arrives(&mut self, at: usize, by: (u64, u64), number: u64, safe_ms: u64) {
         if (self.holders[at].life, self.holders[at].stream) == by {
             self.holders[at].pulse.answered(number, safe_ms);
@@ -275,12 +275,12 @@ impl World {
         self.submit(Pending { by, member, asked: Asked::Lease { lease, wish, called } });
     }
 
-    /// The leader has spoken. None: the session is over.
+    /// Handles the leader's renewal response. `None` means that the session has ended.
     pub(super) fn session_told(&mut self, by: Asker, ttl_ms: Option<i64>) -> bool {
         let Asker::Stream { at, life, stream, asked_ms } = by else { return true };
         let holder = &mut self.holders[at];
         if (holder.life, holder.stream) != (life, stream) {
-            // Its handler is gone, and told nobody.
+            // The stream's handler is gone, so the client is not notified.
             return false;
         }
         holder.renewing = false;
@@ -298,7 +298,7 @@ impl World {
         true
     }
 
-    /// Nobody answered: the next beat has it asked again.
+    /// Handles a failed renewal. The next heartbeat retries it.
     pub(super) fn not_renewed(&mut self, at: usize, by: (u64, u64)) {
         let holder = &mut self.holders[at];
         if (holder.life, holder.stream) == by {
@@ -306,7 +306,7 @@ impl World {
         }
     }
 
-    /// Another stream, at any member.
+    /// Opens a new stream to a random member.
     fn reopen(&mut self, at: usize) {
         let (serving, now_ms) = (self.serving(), self.true_ms());
         if serving.is_empty() {
@@ -319,11 +319,11 @@ impl World {
         self.renew_session(at);
     }
 
-    /// The member notices that its end of the stream is closed, and tells the leader.
+    /// Closes the stream. The member then notifies the leader.
     fn break_stream(&mut self, at: usize) {
         let holder = &mut self.holders[at];
         let (member, stream) = (holder.member, holder.stream);
-        // What that stream still waits for is told to nobody.
+        // Discard the old stream's pending responses.
         (holder.stream, holder.renewing) = (stream + 1, false);
         if let (Some(_), Some(lease)) = (holder.hold.take(), holder.session) {
             let (life, delay) = (self.machines[member].life, self.stream_us());
@@ -343,7 +343,7 @@ impl World {
         self.submit(Pending { by: Asker::Nobody, member, asked: Asked::Lease { lease, wish, called } });
     }
 
-    /// Its process is gone, or gives up its session.
+    /// Simulates a client that crashes or abandons its session.
     fn abandon(&mut self, at: usize) {
         self.break_stream(at);
         let holder = &mut self.holders[at];
@@ -356,7 +356,7 @@ impl World {
         }
     }
 
-    /// The member of their streams has died.
+    /// Drops the streams of a crashed member.
     pub(super) fn cut_holders(&mut self, member: usize) {
         self.released.retain(|(by, ..)| *by != member);
         self.holders.iter_mut().filter(|holder| holder.member == member).for_each(|holder| holder.hold = None);
@@ -389,7 +389,7 @@ impl World {
                 Some((Turn::NotYet, ..)) | None => {}
             },
             Lock::Held { until_us, .. } if now_us < until_us => {}
-            // All that it wrote was answered.
+            // All its writes were acknowledged.
             Lock::Held { token, .. } => {
                 let member = self.holders[at].member;
                 if self.serving().contains(&member) {
@@ -410,7 +410,7 @@ impl World {
         }
     }
 
-    /// What the member would tell who waits there, as of which revision of its own, and whether others still stand before it there.
+    /// Returns the member's decision for this waiter, its revision, and whether earlier waiter keys remain.
     fn turn_of(&self, at: usize, token: Revision) -> Option<(Turn, Revision, bool)> {
         let holder = &self.holders[at];
         let running = self.machines[holder.member].member.as_ref()?;
@@ -427,7 +427,7 @@ impl World {
         told.first().map(|((), turn)| (*turn, view.position.revision, early))
     }
 
-    /// Tells who believes to have the lock now.
+    /// Reports to the checker which clients believe that they hold the lock.
     fn judge_holders(&mut self) {
         let now_ms = self.true_ms();
         let believers: Vec<_> = self.holders.iter().filter_map(|holder| holder.believes(now_ms)).collect();
@@ -437,7 +437,7 @@ impl World {
     }
 }
 
-/// What a holder writes, if it is one: whoever was asleep changes nothing.
+/// Builds a fenced write, which has no effect for a stale holder.
 fn write_fenced(key: &Bytes, token: Revision) -> Kind {
     let put = pb::PutRequest {
         key: Bytes::from_static(RESOURCE),

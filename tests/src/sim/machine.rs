@@ -1,4 +1,4 @@
-//! One machine: what outlives the process that runs on it, and its clock.
+//! A simulated machine: its clock and the state that outlives its process.
 
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
@@ -24,20 +24,20 @@ use super::{
     volume::{ROOT, SimVolume, StoreHealth},
 };
 
-/// How a machine came to be, and whether it is still one.
+/// A machine's origin and lifecycle state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Place {
-    /// It was added while the cluster ran: an empty folder of it asks who it is.
+    /// Added to a running cluster, so an empty data directory must request its ID.
     pub(super) newcomer: bool,
-    /// Where it can be reached; what the table says of it may be older, or newer.
+    /// The URLs that it listens on. The member table may differ.
     pub(super) listens: Vec<String>,
-    /// It knows that it was removed, and is about to end.
+    /// Has learned of its removal and is about to exit.
     pub(super) leaves: bool,
-    /// It ended because it was removed, and nothing starts it again but an operator's mistake.
+    /// Exited after removal. Only an operator's mistake restarts it.
     pub(super) left: bool,
-    /// The operator took the machine away.
+    /// Decommissioned by the operator.
     pub(super) retired: bool,
-    /// Its disk has little room.
+    /// Disk space is low until this time.
     pub(super) scarce_until_us: u64,
 }
 
@@ -47,52 +47,52 @@ pub(super) struct Machine {
     cluster: ClusterId,
     pub(super) disk: SimDisk,
     pub(super) engine: MemoryEngine,
-    /// As its identity file says: which folder this is, and whether its first start was finished once.
+    /// From the identity file: the data directory's ID, and whether its first start completed.
     pub(super) incarnation: u64,
     pub(super) initialised: bool,
     pub(super) store_health: Rc<Cell<StoreHealth>>,
     /// Of the current or the last process.
     pub(super) probe: Arc<Probe>,
-    /// Counts processes, so that what was meant for a dead one is known.
+    /// Boot counter, used to discard events for a dead process.
     pub(super) life: u64,
     /// The process waits for the cluster to confirm its ID.
     pub(super) joining: Option<Opening<SimVolume>>,
-    /// The process runs, and waits until the others let it in.
+    /// The process is waiting to be admitted by its peers.
     pub(super) prepared: Option<Prepared<SimVolume>>,
     pub(super) recovery: Option<RecoveryLoop<SimFolder>>,
     pub(super) member: Option<Member>,
-    /// As long as a process runs.
+    /// Present while a process runs.
     pub(super) doors: Option<Doors>,
     pub(super) scheduled: [bool; Thread::COUNT],
     /// Its clock's rate in thousandths.
     rate: u64,
-    /// From this virtual time on its clock runs, and what it shows until then.
+    /// The virtual time at which the clock resumes, and its reading until then.
     clock_from_us: (u64, u64),
-    /// The highest feature level that its program says it understands.
+    /// The highest feature level that its binary reports.
     pub(super) level: u32,
     pub(super) paused_until_us: u64,
     pub(super) slow_until_us: u64,
     pub(super) apply_stalled_until_us: u64,
     /// When its process began to listen for peers: in virtual time, and by its own clock.
     pub(super) listening_since_us: (u64, u64),
-    /// It refuses to start, because its log is rotten.
+    /// Refuses to start, for example because its log is corrupt.
     pub(super) refuses: bool,
     /// Its disk was exchanged for an empty one.
     pub(super) wiped: bool,
-    /// What it held before the log on it rotted, or before it was wiped: what it had promised till then it had kept.
+    /// The disk before it was corrupted or wiped. Earlier acknowledgements are checked against it.
     pub(super) before_loss: Option<Before>,
-    /// How often its log rotted: too often, and it does not recover.
+    /// Number of corruptions. After too many, the member does not recover.
     pub(super) rots: usize,
     pub(super) last_chunk: Option<LastChunk>,
     /// The highest index that it ever applied: its log matches every leader's up to there.
     pub(super) applied_to: LogIndex,
 }
 
-/// A disk as it was.
+/// A copy of a disk before a loss.
 pub(super) struct Before {
     pub(super) disk: SimDisk,
     pub(super) incarnation: u64,
-    /// Of a disk that was lost with it.
+    /// The store, if it was lost too.
     pub(super) engine: Option<MemoryEngine>,
 }
 
@@ -153,12 +153,12 @@ impl Machine {
         self.refuses || self.wiped || self.is_gone()
     }
 
-    /// It is no machine of the cluster any more.
+    /// Returns whether the machine has left the cluster.
     pub(super) fn is_gone(&self) -> bool {
         self.place.left || self.place.retired
     }
 
-    /// The process ends. True: raft ran.
+    /// Ends the process. Returns whether Raft was running.
     pub(super) fn stop(&mut self) -> bool {
         (self.joining, self.prepared, self.recovery) = (None, None, None);
         self.place.leaves = false;
@@ -172,7 +172,7 @@ impl Machine {
         shown_us + now_us.saturating_sub(from_us) * self.rate / 1_000
     }
 
-    /// Its clock leaps ahead, and then stands still. It is a monotonic one: it never goes back.
+    /// Advances the clock, then freezes it. The clock stays monotonic.
     pub(super) fn set_clock(&mut self, now_us: u64, leap_us: u64, still_us: u64) {
         self.clock_from_us = (self.clock_from_us.0.max(now_us + still_us), self.local_us(now_us) + leap_us);
     }
@@ -181,7 +181,7 @@ impl Machine {
         now_us >= self.clock_from_us.0
     }
 
-    /// What its clock says.
+    /// Returns the local clock reading.
     pub(super) fn local_ms(&self, now_us: u64) -> u64 {
         self.local_us(now_us) / 1_000
     }
@@ -192,16 +192,15 @@ impl Machine {
         now_us.max(self.clock_from_us.0) + (wait_us * 1_000).div_ceil(self.rate)
     }
 
-    /// For each time that its log rotted it put one aside.
+    /// Returns whether a log was quarantined for every corruption.
     pub(super) fn has_begun_anew(&self) -> bool {
         let files = self.disk.files(FOLDER);
         let epochs = files.keys().filter_map(|name| name.split_once(".aside-").map(|(_, epoch)| epoch));
         epochs.collect::<BTreeSet<_>>().len() == self.rots && !self.wiped
     }
 
-    /// Whether the entry would be there if the power failed now and everything that was not synced were lost: in the
-    /// log, or in the store if the log was cut above it. Of a rotten log, what it held before: rot is no fault of those
-    /// who counted on it.
+    /// Returns whether the entry would survive losing all unsynced data, in the log or, if truncated, in the store. For
+    /// a corrupted disk, checks its earlier contents, since corruption is not a protocol error.
     pub(super) fn holds(&self, index: LogIndex, term: Term) -> bool {
         let before = self.before_loss.as_ref();
         let disk = before.map_or(&self.disk, |before| &before.disk).fork();
@@ -213,7 +212,7 @@ impl Machine {
         let options = LogOptions { log_id, segment_bytes: SEGMENT_BYTES, must_exist: self.initialised };
         let Ok((log, recovered)) = LogStore::open(disk.folder(FOLDER), options) else { return false };
         if index <= recovered.base.0 {
-            // In the store, or in an archive that raft took and that is still to become the store.
+            // The entry is in the store, or in an accepted snapshot that awaits installation.
             let staging = Staging::open(disk.folder(ARCHIVES), self.cluster);
             let staged = staging.ok().and_then(|staging| staging.staged().map(|meta| meta.index));
             return State::persisted(&engine.clone().into()).0 >= index || staged >= Some(index);

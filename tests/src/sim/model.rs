@@ -1,5 +1,5 @@
-//! What each command means, written a second time and as plainly as can be: a map of versions, no engine, no pieces, no
-//! indexes. It shares no code with the server, so that both are not wrong together.
+//! A reference model of every command, built on a plain map of versions. It shares no code with the server, so they do
+//! not share bugs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,13 +26,13 @@ use super::{rights::Rights, seen::Slot, table::Table};
 /// Leases live at least a second.
 const LEAST_TTL_MS: i64 = 1_000;
 
-/// What a command should do.
+/// A command's expected outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expected {
     pub reply: Result<Reply, Error>,
     pub changes: Vec<Change>,
     pub revision: Revision,
-    /// It made `revision`; of a repeated request, its first execution did.
+    /// Whether the request (or its first execution, if repeated) created `revision`.
     pub made: bool,
     /// It was applied before, under the same idempotency key.
     pub repeated: bool,
@@ -44,7 +44,7 @@ pub struct Model {
     revision: i64,
     compacted: i64,
     now: BTreeMap<Bytes, KeyValue>,
-    /// Every version of each key; none: it was deleted.
+    /// Every version of each key; `None` is a deletion.
     past: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     leases: BTreeMap<i64, Grant>,
     answered: BTreeMap<Bytes, Expected>,
@@ -52,7 +52,7 @@ pub struct Model {
     alarms: BTreeSet<(i32, u64)>,
     table: Arc<Table>,
     rights: Arc<Rights>,
-    /// Of the command under way.
+    /// The current command's changes.
     changes: Vec<Change>,
 }
 
@@ -136,7 +136,7 @@ impl Model {
         Expected { reply, changes: Vec::new(), revision, made: false, repeated: false }
     }
 
-    /// What the alarms that stand forbid: 1 is no space, 2 corrupt.
+    /// Rejects commands that an active alarm forbids: 1 is NOSPACE, 2 is CORRUPT.
     fn refuse(&self, command: &Kind) -> Result<(), Error> {
         let stands = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
         let (changes, adds) = match command {
@@ -193,7 +193,7 @@ impl Model {
                 let (header, ttl) = (self.header(), ttl_ms / 1_000);
                 Ok(Reply::LeaseGrant(pb::LeaseGrantResponse { header, id: grant.id, ttl, error: String::new() }))
             }
-            // The leader that found them run out is not the leader any more.
+            // Ignore an expiry from a former leader.
             Kind::LeaseExpire(_) if !own_term => Ok(Reply::Done),
             Kind::LeaseExpire(expire) => Ok(Reply::Expired(self.expire(expire))),
             Kind::LeaseRevoke(revoke) if self.leases.remove(&revoke.id).is_none() => Err(Error::LeaseNotFound),
@@ -231,7 +231,7 @@ impl Model {
         }
     }
 
-    /// A lease that was granted under the id of one that ran out is another one.
+    /// Expires leases, except those granted again under the same ID.
     fn expire(&mut self, expire: &entry::LeaseExpire) -> Vec<LeaseId> {
         let stands =
             |end: &&entry::LeaseEnd| self.leases.get(&end.id).is_some_and(|grant| grant.index.0 == end.granted_index);
@@ -243,7 +243,7 @@ impl Model {
         ended.into_iter().collect()
     }
 
-    /// The revision that the command under way reads at: its own, once it changed something.
+    /// Returns the current command's read revision, which advances after its first change.
     fn at(&self) -> i64 {
         self.revision + i64::from(!self.changes.is_empty())
     }
@@ -314,7 +314,7 @@ impl Model {
         Ok(Reply::Txn(reply))
     }
 
-    /// Whether the compares of it and of those nested in it hold, all of them before anything is written.
+    /// Evaluates all comparisons, including nested ones, before any write.
     fn choose(&self, txn: &pb::TxnRequest, chosen: &mut VecDeque<bool>) -> Result<(), Error> {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         chosen.push_back(succeeded);
@@ -369,7 +369,7 @@ impl Model {
         pb::RangeResponse { header: self.header(), kvs, more, count }
     }
 
-    /// For every key of the range; none is like one that was never written.
+    /// Evaluates a comparison for every key in its range. An empty range acts as a missing key.
     fn holds(&self, compare: &pb::Compare) -> bool {
         let range = KeyRange::parse(&compare.key, &compare.range_end);
         let kvs = self.matching(|kv| range.contains(&kv.key));
@@ -408,7 +408,7 @@ fn holds_for(kv: &KeyValue, compare: &pb::Compare) -> bool {
     }
 }
 
-/// The outcome of a request that comes again: as it was, without the key-values.
+/// Returns the reply to a repeated request: the original without its key-values.
 fn retold(first: &Expected) -> Result<Reply, Error> {
     match first.reply.clone()? {
         Reply::Put(put) => Ok(Reply::Put(pb::PutResponse { prev_kv: None, ..put })),

@@ -1,4 +1,4 @@
-//! Misfortune: what goes wrong, when, and for how long.
+//! Chooses and injects faults.
 
 use std::collections::BTreeSet;
 
@@ -16,18 +16,18 @@ use super::{
     world::World,
 };
 
-/// How long it may take until everybody has died in a sync: entries reach all of them within this.
+/// Time allowed for all members to receive entries and crash in a sync.
 const LAST_BATCH_US: u64 = 2_000_000;
 
-/// Something that goes on until it is relieved.
+/// A fault that lasts until it is cleared.
 pub(super) enum Trouble {
     Cut(BTreeSet<Link>),
     FullDisk(usize),
-    /// Everybody loses its power in the middle of its next sync; they come back together.
+    /// All members lose power during their next sync, and restart together.
     LastBatch(LastBatch),
 }
 
-/// What became of whom when all lost their last batch.
+/// Per-member outcomes of a cluster-wide power loss during a sync.
 #[derive(Default)]
 pub(super) struct LastBatch {
     doomed: BTreeSet<usize>,
@@ -51,10 +51,10 @@ enum Kind {
     Transfer,
     /// A member that was removed is started again.
     Return,
-    /// A disk with little room.
+    /// Low disk space.
     Scarce,
     Clock,
-    /// Another program is started.
+    /// A restart with a binary of another feature level.
     Level,
     ApplyStall,
     FullDisk,
@@ -66,7 +66,7 @@ impl World {
         if self.healing {
             return;
         }
-        // A stream of its own, so that it is the same whichever others are left out (`shrink`).
+        // Each fault has its own RNG stream, so omitting others does not change it (`shrink`).
         self.misfortunes += 1;
         let others = std::mem::replace(&mut self.rng, ChaCha8Rng::seed_from_u64(self.seed));
         self.rng.set_stream(self.misfortunes);
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// An upgrade by one level, or back to what is agreed upon at this moment.
+    /// Upgrades by one level, or rolls back to the agreed level.
     fn exchange_program(&mut self, member: usize) {
         let agreed = self.judge.truth().table().agreed.level;
         let level = &mut self.machines[member].level;
@@ -242,7 +242,7 @@ impl World {
         self.schedule.after(down, Task::Start(member));
     }
 
-    /// A disk that lost its power may have lost more. A minority may, or nobody could say what was promised.
+    /// May corrupt the log or store after a power loss. Limited to a minority, so that acknowledged data survives.
     fn rot(&mut self, member: usize) {
         let spent = self.machines[member].rots >= log::MAX_ASIDE;
         if !self.options.rot || spent || !self.may_lose_a_disk(member) || !self.rng.random_ratio(1, 3) {
@@ -267,8 +267,8 @@ impl World {
         self.see(&super::seen::Seen::Damaged(id));
     }
 
-    /// Of what a minority promised the others know enough. Before the first start is finished everywhere, whoever waits
-    /// for a member that will not come back waits for ever (`docs/peer-protocol.md`).
+    /// Only a minority may lose disks, and only after all initial members have completed their first start. Before
+    /// that, the others would wait forever for the lost member (`docs/peer-protocol.md`).
     fn may_lose_a_disk(&mut self, member: usize) -> bool {
         let spare = self.spare(None).unwrap_or_default();
         let founders = self.machines.iter().filter(|machine| !machine.place.newcomer);
@@ -278,7 +278,7 @@ impl World {
 
     /// The machine comes back with an empty disk, and is started as it always is.
     fn wipe(&mut self, member: usize) {
-        // A newcomer that never ran has promised nothing, and comes with another folder like any other.
+        // A new member that never ran has nothing to lose, and would just join normally.
         let ran = self.machines[member].initialised || !self.machines[member].place.newcomer;
         if !ran || !self.may_lose_a_disk(member) {
             return;
@@ -298,7 +298,7 @@ impl World {
         self.see(&super::seen::Seen::Damaged(id));
     }
 
-    /// All lose power in the middle of a batch: marks are there later, and records are not.
+    /// Cuts all members' power mid-batch, keeping sync watermarks but losing records.
     fn doom_all(&mut self) {
         let on = |trouble: &Trouble| matches!(trouble, Trouble::LastBatch(_));
         if self.troubles.values().any(on) {
@@ -314,7 +314,7 @@ impl World {
         self.schedule.after(LAST_BATCH_US, Task::Relief(number));
     }
 
-    /// Takes the trouble that it is doomed by; it is to be put back.
+    /// Removes and returns the `LastBatch` fault that targets this member. The caller must reinsert it.
     fn is_doomed(&mut self, member: usize) -> Option<(u64, LastBatch)> {
         let doomed = |trouble: &Trouble| matches!(trouble, Trouble::LastBatch(last) if last.doomed.contains(&member));
         let number = self.troubles.iter().find(|(_, trouble)| doomed(trouble)).map(|(number, _)| *number)?;
@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    /// Who has not died in a sync dies now.
+    /// Crashes the members that have not yet died in a sync.
     fn all_are_dark(&mut self, last: LastBatch) {
         last.doomed.iter().for_each(|place| self.crash(*place, "loses power with all others"));
         let everybody = last.lost.len() == self.here().len();
@@ -335,7 +335,7 @@ impl World {
         self.note(format_args!("{} members lost their last batch", last.lost.len()));
     }
 
-    /// The process dies while it exchanges its state for another member's.
+    /// May crash the member while it installs a snapshot.
     pub(super) fn crash_in_installation(&mut self, member: usize) {
         if self.options.crashes && self.rng.random_ratio(1, 4) {
             // The store flushes by itself too, when its buffers are full.
@@ -350,7 +350,7 @@ impl World {
         self.here().into_iter().map(|place| self.machines[place].id).collect()
     }
 
-    /// Two sides that do not hear of each other.
+    /// Splits the cluster in two.
     fn partition(&mut self) {
         self.counts.partitions += 1;
         let ids = self.ids();
@@ -367,7 +367,7 @@ impl World {
         self.cut("partition", links);
     }
 
-    /// A member that hears nobody, or that nobody hears, or one direction of one link.
+    /// Cuts a member's inbound or outbound traffic, or one direction of one link.
     fn cut_one_way(&mut self, member: usize) {
         self.counts.one_way += 1;
         let ids = self.ids();
@@ -381,7 +381,7 @@ impl World {
         self.cut("one-way cut", links);
     }
 
-    /// Two members that do not hear each other, while others hear both.
+    /// Cuts the link between two members that the others still reach.
     fn cut_partially(&mut self, member: usize) {
         self.counts.partial += 1;
         let ids = self.ids();

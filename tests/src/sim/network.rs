@@ -1,5 +1,5 @@
-//! The network between members: each direction of each link delays, loses, doubles and reorders on its own, and can be
-//! cut. What a link does to a message is decided when it is sent; a cut also swallows what is on its way.
+//! The simulated network. Each link direction independently delays, drops, duplicates and reorders messages, as decided
+//! at send time. Cutting a link also drops messages in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,23 +8,23 @@ use rand::{Rng, RngExt};
 
 use super::{counts::Counts, options::Options};
 
-/// From one member to another.
+/// Sender and receiver.
 pub(super) type Link = (MemberId, MemberId);
 
-/// One in how many messages is lost, or doubled, where that is on.
+/// Inverse probability of message loss, when enabled.
 const LOST_ONE_IN: u32 = 50;
-/// One in how many losses takes some that come behind it along.
+/// Inverse probability that a loss starts a burst.
 const BURST_ONE_IN: u32 = 4;
 const LONGEST_BURST: u32 = 8;
 const DOUBLED_ONE_IN: u32 = 30;
-/// One in how many messages takes far longer than usual, where messages may overtake each other.
+/// Inverse probability of a long delay, when reordering is enabled.
 const LATE_ONE_IN: u32 = 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Network {
-    /// How many troubles cut each link.
+    /// Number of active faults that cut each link.
     cut: BTreeMap<Link, usize>,
-    /// When the last message of a link arrives, so that others come behind it.
+    /// Each link's latest arrival time, used to preserve order.
     last: BTreeMap<Link, u64>,
     /// How many messages each link still loses.
     burst: BTreeMap<Link, u32>,
@@ -72,7 +72,7 @@ impl Network {
         lost
     }
 
-    /// When copies of the message arrive.
+    /// Returns the arrival time of each copy of the message.
     pub(super) fn send(
         &mut self,
         message: &Message,

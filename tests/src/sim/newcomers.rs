@@ -1,6 +1,6 @@
-//! Members that come and go while the cluster runs. A newcomer on an empty folder asks any member who it is and claims its
-//! id through the log, by the server's own judgement (`node::joining`); whoever hears of its removal from
-//! others ends some time later, and is turned away again if somebody starts it all the same.
+//! Simulates members that join and leave. A new member requests its ID from any member and claims it through the log,
+//! using the server's `node::joining`. A member that learns of its removal exits shortly afterwards, and is rejected if
+//! restarted.
 
 use std::collections::BTreeSet;
 
@@ -27,9 +27,9 @@ const LAST_WORDS_US: u64 = 1_000_000;
 const KEPT: usize = 4;
 
 impl Machine {
-    /// It runs, and knows of somebody who could tell it that it was removed: `there` are the voters that run. Who came, ended
-    /// and was removed before it had applied anything knows the founders only, and all of them may have left since, or have
-    /// lost their disks.
+    /// Returns whether this running member knows one of the live voters (`there`), and so can learn of its removal. A
+    /// member removed before it applied anything knows only the initial members, which may all have left or lost their
+    /// disks.
     pub(super) fn can_learn(&self, there: &BTreeSet<MemberId>) -> bool {
         let doors = self.doors.as_ref().filter(|_| self.is_up());
         doors.is_some_and(|doors| doors.gate().addresses().keys().any(|known| there.contains(known)))
@@ -37,7 +37,7 @@ impl Machine {
 }
 
 impl World {
-    /// A newcomer's process asks some member.
+    /// Sends a new member's join request to a random member.
     pub(super) fn join(&mut self, place: usize) {
         let machine = &self.machines[place];
         let claim = match machine.joining.as_ref().and_then(|opening| opening.claim()) {
@@ -62,12 +62,12 @@ impl World {
         self.submit(Pending { by: Asker::Newcomer { place, life }, member, asked: Asked::Who(ask) });
     }
 
-    /// Nobody could say, or nobody said it.
+    /// Schedules another join attempt.
     pub(super) fn ask_again(&mut self, place: usize, life: u64) {
         self.schedule.after(ASK_AGAIN_US, Task::Join { member: place, life });
     }
 
-    /// `server::members::join`, behind an answer.
+    /// Handles a join response, like `server::members::join`.
     pub(super) fn newcomer_told(&mut self, place: usize, life: u64, claimed: bool, answer: JoinAnswer) {
         let machine = &mut self.machines[place];
         if machine.life != life {
@@ -87,7 +87,7 @@ impl World {
             }
             JoinAnswer::Taken(member) => self.is_turned_away(place, member),
             JoinAnswer::Unknown(_) => {
-                // The process ends, and is started again; perhaps it was only asked too early.
+                // Exit and restart; the request may just have been too early.
                 self.machines[place].stop();
                 let removed = self.judge.truth().table().removed.contains(&MemberId(place as u64 + 1));
                 if removed {
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// Code 78: another folder has the id, or the id is gone.
+    /// Exit code 78: the ID belongs to another data directory, or was removed.
     fn is_turned_away(&mut self, place: usize, member: MemberId) {
         let removed = self.judge.truth().table().removed.contains(&member);
         let machine = &mut self.machines[place];
@@ -116,7 +116,7 @@ impl World {
         self.note(format_args!("m{member} is turned away: another folder came under its id, or it was removed"));
     }
 
-    /// Another member says that this one was removed.
+    /// Handles a peer's notice that this member was removed.
     pub(super) fn is_to_leave(&mut self, place: usize) {
         let machine = &mut self.machines[place];
         let life = machine.life;
@@ -126,7 +126,7 @@ impl World {
         }
     }
 
-    /// Code 79: it ends in order and keeps what it has.
+    /// Exit code 79: shuts down cleanly and keeps the data.
     pub(super) fn leave(&mut self, place: usize) {
         let id = self.machines[place].id;
         assert!(self.judge.truth().table().removed.contains(&id), "m{id} ends as removed, and was not");
@@ -149,7 +149,7 @@ impl World {
         self.retire();
     }
 
-    /// The machines of members that left long ago are taken away.
+    /// Decommissions the oldest removed machines.
     fn retire(&mut self) {
         let left: Vec<_> = (0..self.machines.len())
             .filter(|place| self.machines[*place].place.left && !self.machines[*place].place.retired)
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    /// Somebody starts a member that was removed.
+    /// Restarts a removed member, as if by mistake.
     pub(super) fn start_a_removed_one(&mut self) {
         let comes_back = |machine: &Machine| machine.place.left && !machine.place.retired && machine.initialised;
         let left: Vec<_> = (0..self.machines.len()).filter(|place| comes_back(&self.machines[*place])).collect();
@@ -176,7 +176,7 @@ impl World {
         self.schedule.after(0, Task::Start(place));
     }
 
-    /// Machines of the cluster: those that were taken away, or ended for ever, are none.
+    /// Returns the machines that have not left or been decommissioned.
     pub(super) fn here(&self) -> Vec<usize> {
         (0..self.machines.len()).filter(|place| !self.machines[*place].is_gone()).collect()
     }

@@ -1,7 +1,6 @@
-//! Two operators, who change who belongs to the cluster, at the same time and not always with sense: members are added,
-//! promoted, replaced, moved and removed, the leader among them; alarms are raised and cleared, downgrades begun, and rights given and taken (`users`). They
-//! only keep to what no program can know for them: they remove nobody whom the cluster needs because others have lost their
-//! disks.
+//! Two concurrent operators that make valid and invalid changes. They add, promote, replace, update and remove members
+//! (including the leader), raise and clear alarms, start downgrades, and change permissions (`users`). They avoid only
+//! the mistake that the server cannot detect: removing a member that is needed because others lost their disks.
 
 use std::collections::BTreeSet;
 
@@ -18,21 +17,21 @@ use super::{
 };
 
 pub(super) const OPERATORS: usize = 2;
-/// More members than that, and somebody is removed: what costs most is to look at all disks.
+/// Maximum cluster size, because checking all disks dominates the run time.
 const MOST: usize = 7;
-/// `--max-learners` of the members that are asked.
+/// The members' `--max-learners`.
 const MAX_LEARNERS: u32 = 2;
 
-/// What operators are at.
+/// The operators' state.
 #[derive(Default)]
 pub(super) struct Operators {
     pub(super) busy: [bool; OPERATORS],
-    /// Whose removal was asked for. It may happen long after everybody gave up waiting for it.
+    /// Members whose removal was requested. It may take effect long after a timeout.
     leaving: BTreeSet<MemberId>,
 }
 
 impl World {
-    /// An operator does the next thing.
+    /// Runs an operator's next action.
     pub(super) fn operate(&mut self, operator: usize) {
         let again = self.rng.random_range(0..=self.options.change_ms * 2_000);
         self.schedule.after(again, Task::Operate(operator));
@@ -105,7 +104,7 @@ impl World {
         })
     }
 
-    /// One of those; any at all now and then, which leads to the errors that there are.
+    /// Picks a matching member, or occasionally any member to exercise error paths.
     fn one_of(&mut self, members: &[Member], wanted: impl Fn(&Member) -> bool) -> Option<MemberId> {
         let any = self.rng.random_ratio(1, 10);
         let fit: Vec<_> = members.iter().filter(|member| any || wanted(member)).map(|member| member.id).collect();
@@ -126,7 +125,7 @@ impl World {
         })
     }
 
-    /// A machine with nothing on it, whose process is started sooner or later.
+    /// Returns an empty machine that starts after a random delay.
     fn new_machine(&mut self) -> usize {
         let table = self.judge.truth().table();
         let is_free = |machine: &Machine| {
@@ -170,13 +169,13 @@ impl World {
         })
     }
 
-    /// The machine moves: from now on it listens where it is to be reached, too.
+    /// Gives a member a new peer URL, on which it also listens.
     fn update(&mut self, members: &[Member]) -> Option<Kind> {
         let id = self.one_of(members, |_| true)?;
         let number = self.number();
         let listens = &mut self.machines[Self::place(id)].place.listens;
         let url = format!("http://m{id}.{number}:2380");
-        // A newcomer is known by where it listens, so it stays there.
+        // A member that has not joined is identified by its URLs, so keep them.
         let joined = members.iter().any(|member| member.id == id && member.has_started());
         let peer_urls = if joined { vec![url.clone()] } else { listens.clone() };
         if joined {
@@ -185,12 +184,13 @@ impl World {
         Some(Kind::MemberUpdate(entry::MemberUpdate { id: id.0, peer_urls }))
     }
 
-    /// Whether the cluster stands without this member, whatever else may be on its way.
+    /// Returns whether the cluster survives this removal and all pending ones.
     fn may_leave(&mut self, id: MemberId) -> bool {
         self.spare(Some(id)).is_some_and(|spare| self.lost(Some(id)) <= spare)
     }
 
-    /// How many members may have lost something for good, if all go that may go, and this one. None: nobody would be left.
+    /// Returns how many members may lose data, assuming that `also` and all pending removals leave. `None` means no
+    /// voter would remain.
     pub(super) fn spare(&mut self, also: Option<MemberId>) -> Option<usize> {
         let table = self.judge.truth().table();
         self.operators.leaving.retain(|id| table.members.contains_key(id));
@@ -199,7 +199,7 @@ impl World {
         stay.checked_sub(1).map(|others| others / 2)
     }
 
-    /// Members that have lost something for good.
+    /// Counts the members that have lost data.
     pub(super) fn lost(&self, but: Option<MemberId>) -> usize {
         let table = self.judge.truth().table();
         let lost = |machine: &&Machine| machine.before_loss.is_some() || machine.refuses;

@@ -1,24 +1,24 @@
-//! What may go wrong in a run, drawn from its seed: each kind of misfortune is on or off (swarm testing: a run in which
-//! everything happens all the time hides what only two of them can do together).
+//! The faults enabled in a run, drawn from its seed. This is swarm testing: always enabling everything would hide bugs
+//! that need a specific combination.
 
 use conclave_server::snapshot::CHUNK_BYTES;
 use rand::{Rng, RngExt};
 
-/// What goes on all the time beside misfortunes, by the names of [`Options`].
+/// Names of the [`Options`] that act continuously, outside the fault schedule.
 pub const BACKGROUND: [&str; 11] =
     ["users", "alarms", "changes", "stalls", "loss", "duplicates", "reorder", "rot", "archives", "log_cuts", "recipes"];
 
-/// All of it derives from the seed, and is printed with it.
+/// A run's settings, derived from and printed with its seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     pub members: usize,
     pub clients: usize,
     /// Mean time between an answer and the client's next request.
     pub think_ms: u64,
-    /// Mean time between misfortunes.
+    /// Mean time between faults.
     pub calm_ms: u64,
     pub crashes: bool,
-    /// Everybody loses power at once.
+    /// All members lose power at once.
     pub blackouts: bool,
     /// Death in the middle of a disk call.
     pub torn_calls: bool,
@@ -40,7 +40,7 @@ pub struct Options {
     pub duplicates: bool,
     pub reorder: bool,
     pub drift: bool,
-    /// Clocks that drift also leap ahead, and stand still while their members run on.
+    /// Drifting clocks also jump ahead and freeze.
     pub leaps: bool,
     /// Members are started again with programs of higher and lower feature levels.
     pub levels: bool,
@@ -49,30 +49,30 @@ pub struct Options {
     pub rot: bool,
     /// Disks of a minority are exchanged for empty ones.
     pub wipes: bool,
-    /// Everybody loses power in the middle of a batch, and what is left of it are the marks.
+    /// All members lose power mid-batch, and only its sync watermarks survive.
     pub last_batches: bool,
     pub log_cuts: bool,
-    /// Logs are cut whoever still needs them: then the whole state is sent.
+    /// Logs are truncated past lagging followers, which then need snapshots.
     pub archives: bool,
     /// Applied entries leave memory at once, and are read again a few at a time.
     pub forgetful: bool,
     /// Ids of leases that are gone are granted again.
     pub reused_leases: bool,
-    /// Members come and go.
+    /// The membership changes.
     pub changes: bool,
     /// Disks fill up, alarms are raised and cleared, and downgrades begin.
     pub alarms: bool,
-    /// Authentication is turned on, and rights change.
+    /// Authentication is enabled, and permissions change.
     pub users: bool,
-    /// Services use queues, topics and their like: in every eighth seed, if clocks run alike.
+    /// Clients use queues, topics and other recipes: in every eighth seed, unless clocks drift.
     pub recipes: bool,
-    /// Mean time between what an operator does.
+    /// Mean time between operator actions.
     pub change_ms: u64,
-    /// Size of an archive's chunks: small ones make many of a small state.
+    /// Snapshot chunk size. Small chunks split even a small state.
     pub chunk_bytes: usize,
-    /// Usual time of a frame of an archive on its way.
+    /// Typical delay of a snapshot frame.
     pub archive_us: u64,
-    /// Usual time of a message on its way.
+    /// Typical message delay.
     pub network_us: u64,
     /// Usual time of a sync.
     pub sync_us: u64,
@@ -81,7 +81,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// `members`: as many as that, or as many as the seed says.
+    /// Draws random options. `members` overrides the cluster size.
     #[must_use]
     pub fn draw(rng: &mut impl Rng, members: Option<usize>) -> Self {
         let drawn = [1, 3, 3, 3, 5][rng.random_range(0..5)];
@@ -134,7 +134,7 @@ impl Options {
         }
     }
 
-    /// One of [`BACKGROUND`].
+    /// Disables one of [`BACKGROUND`].
     pub(super) fn turn_off(&mut self, name: &str) {
         let Self {
             users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, recipes, ..
@@ -143,7 +143,7 @@ impl Options {
         BACKGROUND.into_iter().zip(all).for_each(|(one, is_on)| *is_on &= one != name);
     }
 
-    /// The same cluster when nothing goes wrong any more.
+    /// Returns these options with faults disabled.
     #[must_use]
     pub fn healed(self) -> Self {
         Self {

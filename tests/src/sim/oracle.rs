@@ -1,5 +1,5 @@
-//! A member that never crashes: a second state machine that is given each entry once. It tells what each entry does, and
-//! what a store must look like in the end.
+//! A reference state machine that never crashes and applies each entry once. It provides each entry's outcome and the
+//! expected final store.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
@@ -40,8 +40,8 @@ impl Oracle {
         done.pop().expect("one entry, one outcome")
     }
 
-    /// The entry that it applied last, as the judge is told of it: with what a member made of it, and
-    /// the changes of the oracle (`twin`), which always gathers them.
+    /// Describes the last applied entry for the checker. Combines a member's outcome with the changes from the oracle
+    /// (`twin`), which always collects them.
     pub(super) fn decided(
         &self,
         entry: &LogEntry,
@@ -69,7 +69,7 @@ impl Oracle {
     }
 }
 
-/// What a client, a watcher or another member could tell apart.
+/// Hashes everything that a client, watcher or peer could observe.
 pub(super) fn outcome(applied: &Applied) -> Outcome {
     let mut out = Vec::new();
     out.extend(applied.revision.0.to_le_bytes());
@@ -87,7 +87,7 @@ pub(super) fn outcome(applied: &Applied) -> Outcome {
         Ok(Reply::Expired(ids)) => out.extend(format!("{ids:?}").as_bytes()),
         Ok(Reply::Alarm(reply)) => reply.encode(&mut out).expect("memory"),
     }
-    // By which members compare themselves. No entry here is wide enough to be without one.
+    // The digest that members compare. No simulated entry is large enough to lack one.
     out.extend(applied.digest.unwrap_or_default().to_le_bytes());
     let effects = &applied.effects;
     out.extend(format!("{:?} {:?}", effects.leases, effects.compacted).as_bytes());
@@ -117,7 +117,7 @@ pub(super) fn everything() -> KeyRange {
     KeyRange::From(Bytes::from_static(b"\0"))
 }
 
-/// All that a store holds at its own revision.
+/// Returns a store's contents at its current revision.
 pub(super) fn contents(member: MemberId, state: &State) -> Restored {
     let view = state.read_view();
     let auth = auth::status(&view.view);
@@ -137,17 +137,17 @@ pub(super) fn contents(member: MemberId, state: &State) -> Restored {
     }
 }
 
-/// The hash of all history that a store says it has.
+/// Hashes a store's uncompacted history.
 ///
 /// # Panics
-/// If some of it is gone.
+/// If any of it is missing.
 pub(super) fn hashed(member: MemberId, state: &State) -> Seen {
     let hash = mvcc::hash_published(&state.published(), Revision(0));
     let (HashKv { hash, compacted, revision }, _) = hash.expect("nothing is compacted meanwhile");
     Seen::Hashed { member, revision, compacted, hash }
 }
 
-/// Raft's configuration out of what is stored of it.
+/// Decodes a stored Raft configuration.
 pub(super) fn config(stored: &[u8]) -> Config {
     let stored = Configuration::decode(stored).expect("apply writes what can be read");
     let (voters, learners) = (stored.voters().clone(), stored.learners().clone());

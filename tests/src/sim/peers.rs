@@ -1,5 +1,5 @@
-//! Who talks to whom: the judgement of the room `peer` at both ends of each connection, and what comes of it. A message
-//! travels only between members that let each other in.
+//! Simulates peer connections with the `peer` module's handshake at both ends. Messages flow only between members that
+//! admitted each other.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,12 +23,12 @@ use super::{
 /// `peer`'s pauses between attempts to connect.
 const LEAST_PAUSE_US: u64 = 50_000;
 pub(super) const LONGEST_PAUSE_US: u64 = 1_000_000;
-/// One in how many answers to a hello is lost.
+/// Inverse probability that a handshake response is lost.
 const ANSWER_LOST_ONE_IN: u32 = 30;
-/// Whatever starts processes starts one that ended because its disk was emptied again.
+/// Maximum delay before a supervisor restarts a member that exited because its disk was wiped.
 const AGAIN_US: u64 = 10_000_000;
 
-/// What a process knows of the others.
+/// A process's peer connection state.
 pub(super) struct Doors {
     gate: Gate<SimFolder>,
     greetings: Greetings,
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// Both ends judge each other. False: there is no connection. Either end may die of it.
+    /// Performs the handshake and returns whether it succeeded. Either end may exit as a result.
     fn connect(&mut self, from: MemberId, to: MemberId) -> bool {
         let (here, there) = (Self::place(from), Self::place(to));
         let cut = self.network.cuts((from, to)) || self.network.cuts((to, from));
@@ -203,7 +203,7 @@ impl World {
             self.died(there);
             return false;
         }
-        // A disk that failed, and who is not let in at all: the caller comes again.
+        // After a disk error or an outright rejection, the dialer retries later.
         let Ok(judged) = judged else { return false };
         if let Err((member, why)) = &judged.met {
             self.counts.refused_peers += 1;
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    /// Code 78: the disk is not the one under which the member is known.
+    /// Exit code 78: a peer knows this member under another incarnation.
     pub(super) fn ends_emptied(&mut self, place: usize, by: MemberId) {
         self.counts.emptied_refused += 1;
         self.counts.emptied_founders_rejected += u64::from(self.first.len() == 1);

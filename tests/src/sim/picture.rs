@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use super::world::World;
 
 const COLUMN_US: u64 = 250_000;
-/// Half a minute in a row, and a time above every fifth second.
+/// 30 s per row, with a label every 5 s.
 const COLUMNS: usize = 120;
 const MARKED: usize = 20;
 const LEGEND: &str = "L leads, - follows, ? knows no leader; l ~ x the same with a link that is cut\n\
@@ -21,7 +21,7 @@ const LEGEND: &str = "L leads, - follows, ? knows no leader; l ~ x the same with
 #[derive(Default)]
 pub(super) struct Picture {
     columns: usize,
-    /// Of each machine its signs, and how often it had lost something when the last one was drawn.
+    /// Each machine's symbols, and its loss count at the last column.
     rows: Vec<(String, u64)>,
 }
 
@@ -44,7 +44,7 @@ impl Picture {
 }
 
 impl World {
-    /// The columns that are due.
+    /// Draws the columns up to the current time.
     pub(super) fn draw(&mut self) {
         while self.picture.columns as u64 * COLUMN_US <= self.schedule.now_us() {
             self.picture.rows.resize_with(self.machines.len(), || (" ".repeat(self.picture.columns), 0));

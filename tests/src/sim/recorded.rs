@@ -1,8 +1,7 @@
-//! What real processes left behind, told to the simulator's [`Judge`]: the logs on their disks, and what their clients and
-//! watchers were told.
+//! Feeds the logs, responses and watch events of real processes to the simulator's [`Judge`].
 //!
-//! The truth is the committed part of a log that was never cut. What takes a look inside a running member (messages, what is
-//! synced at a moment, the leader's clock) is not recorded, and is the simulator's alone.
+//! The committed history comes from an untruncated log. Only the simulator can check a running member's internals
+//! (messages, sync state, the leader's clock).
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +23,7 @@ use super::{
 };
 use crate::history::{self, Op, Outcome};
 
-/// One member's.
+/// One member's log.
 struct Log {
     started: Started,
     committed: Vec<LogEntry>,
@@ -53,11 +52,11 @@ impl Log {
     }
 }
 
-/// Judges the data `folders` of stopped members, the history of their clients, and what each watcher of everything saw. How
-/// many entries were judged: none if all logs were cut, which then must only match.
+/// Checks stopped members' data directories, the client history, and the events of full-range watchers. Returns the
+/// number of entries checked. That is 0 if all logs were truncated, in which case they only have to match.
 ///
 /// # Errors
-/// The invariant that is broken; or if a log cannot be read.
+/// Fails if an invariant is violated or a log cannot be read.
 pub fn judge(founders: &[pb::Member], folders: &[PathBuf], ops: &[Op], watched: &[Vec<Event>]) -> Result<usize> {
     let logs = folders.iter().map(|folder| Log::read(folder)).collect::<Result<Vec<_>>>()?;
     let ids: Vec<_> = founders.iter().map(|one| MemberId(one.id)).collect();
@@ -80,7 +79,7 @@ pub fn judge(founders: &[pb::Member], folders: &[PathBuf], ops: &[Op], watched: 
             see(Seen::Applied(log.started.member, slot(entry), *outcome))?;
         }
     }
-    // A log does not know yet that its last entries are committed.
+    // A log's stored commit index may lag its last committed entries.
     let settled = oracle::contents(ORACLE, &oracle.state);
     let last = settled.position.revision;
     ensure!(last > Revision::FIRST, "the logs say that nothing was written");
@@ -89,7 +88,7 @@ pub fn judge(founders: &[pb::Member], folders: &[PathBuf], ops: &[Op], watched: 
     Ok(truth.len())
 }
 
-/// Reads of the present that were answered up to `last`, in the order of time.
+/// Returns the completed non-historical reads up to `last`, in time order.
 fn told(ops: &[Op], last: Revision) -> Vec<Seen> {
     let mut all = Vec::new();
     for (number, op) in (0..).zip(ops) {

@@ -1,5 +1,5 @@
-//! Who may do what, written a second time: the part of [`super::model`] that users, roles and permissions mean. It asks for each
-//! key by itself whether somebody may have it, and shares no code with the server but names of things.
+//! The authorization part of [`super::model`]: users, roles and permissions. It checks keys individually and shares
+//! only types with the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,12 +16,12 @@ pub(super) const ROOT: &str = "root";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// When the password was set.
+    /// The auth revision at which the password was set.
     since: u64,
     pub roles: BTreeSet<String>,
 }
 
-/// Users, roles, and what each role may do with which keys.
+/// Users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub enabled: bool,
@@ -37,7 +37,7 @@ impl Default for Rights {
 }
 
 impl Rights {
-    /// Whether a user may have this key. Nobody asks before authentication is on.
+    /// Returns whether the user may access this key. Assumes that authentication is on.
     #[must_use]
     pub fn may(&self, user: &str, key: &[u8], access: Access) -> bool {
         let Some(user) = self.users.get(user) else { return false };
@@ -50,20 +50,20 @@ impl Rights {
         user.roles.contains(ROOT) || fits.any(|((from, to), _)| KeyRange::parse(from, to).contains(key))
     }
 
-    /// Rights change at the edges of permissions only, so a range is permitted if its first key is, and each edge in it.
+    /// Access changes only at permission boundaries, so checks the first key and each boundary in the range.
     fn may_all(&self, user: &str, key: &Bytes, range_end: &Bytes, access: Access) -> bool {
         let range = KeyRange::parse(key, range_end);
         let ends = self.roles.values().flat_map(BTreeMap::keys).map(|(from, to)| match &to[..] {
             [] => Bytes::from([&from[..], &[0]].concat()),
             _ => to.clone(),
         });
-        // Behind all keys that there are.
+        // Greater than every simulated key.
         let last = Bytes::from_static(&[0xff; 8]);
         let mut edges = ends.chain([last]).filter(|edge| range.contains(edge));
         self.may(user, key, access) && edges.all(|edge| self.may(user, &edge, access))
     }
 
-    /// `keys`: those on a lease.
+    /// Authorizes a command. `keys` returns a lease's attached keys.
     pub(super) fn judge(
         &self,
         caller: Option<&Caller>,
@@ -93,7 +93,7 @@ impl Rights {
             Kind::Put(r) => one.put(r),
             Kind::PutNumbered(r) => {
                 let put = r.put.as_ref().expect("clients give one");
-                // All keys that begin so; those of the simulator end in a letter or a digit.
+                // Check the full prefix. Simulated keys end in a letter or digit, so this cannot overflow.
                 let mut behind = put.key.to_vec();
                 *behind.last_mut().expect("a key") += 1;
                 one.range(&put.key, &behind.into(), Access::Write)?;
@@ -107,7 +107,7 @@ impl Rights {
         }
     }
 
-    /// Each change makes the next auth revision, but to turn it on.
+    /// Applies an auth command. Every change except enabling increments the auth revision.
     pub(super) fn change(&mut self, kind: &Kind) -> Result<Reply, Error> {
         let before = self.clone();
         let next = self.revision + 1;
@@ -155,7 +155,7 @@ impl Rights {
     }
 }
 
-/// Somebody who asks.
+/// Authorization checks for one caller.
 struct One<'a, K> {
     rights: &'a Rights,
     caller: &'a Caller,

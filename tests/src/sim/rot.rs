@@ -1,5 +1,5 @@
-//! Rot: what was synced is not what the disk gives back. Only below the log's mark, where a member can know; the loss of
-//! what no mark names is not told from a torn tail, by design. The format is that of `docs/disk-format.md`.
+//! Corrupts synced log data, in the format of `docs/disk-format.md`. Only data below the sync watermark is damaged:
+//! above it, corruption is by design indistinguishable from an interrupted write.
 
 use rand::{Rng, RngExt};
 
@@ -9,13 +9,13 @@ use super::{
 };
 
 const MAGIC: &[u8] = b"CNCLVLOG";
-/// Places in a segment: its generation, its two marks, its records; and the head of a record.
+/// Offsets of a segment's generation, two sync watermarks and records; then the record header size.
 const GENERATION: usize = 24;
 const MARKS: [usize; 2] = [4096, 8192];
 const RECORDS: usize = 12288;
 const RECORD_HEAD: usize = 44;
 
-/// Whether a place in a segment is one of its marks'.
+/// Returns whether a segment offset is in a sync watermark.
 pub(super) fn is_mark(place: usize) -> bool {
     (MARKS[0]..RECORDS).contains(&place)
 }
@@ -24,8 +24,8 @@ fn number(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Damages the newest segment below its mark: one bit, everything from a record on, or a sector that was meant for another
-/// place. False: there is too little.
+/// Corrupts the newest segment below its watermark with a bit flip, a zeroed tail or a misdirected sector. Returns
+/// false if it has too few records.
 pub fn damage(disk: &SimDisk, rng: &mut impl Rng) -> bool {
     let files = disk.files(FOLDER);
     let is_segment =

@@ -1,4 +1,4 @@
-//! Virtual time: what is due when. Nothing else in a run moves the clock.
+//! The event queue. It alone advances virtual time.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use conclave_server::{
 pub(super) enum Thread {
     Raft,
     Log,
-    /// The log thread when nothing came for a while.
+    /// The idle log thread, which writes the sync watermark.
     Mark,
     Apply,
     Watch,
@@ -24,7 +24,7 @@ impl Thread {
     pub(super) const COUNT: usize = 7;
 }
 
-/// Something that is due. What concerns a process names its life, so that it dies with it.
+/// A scheduled event. A process's events carry its boot number (`life`), and are dropped if it has died.
 #[derive(Debug)]
 pub(super) enum Task {
     Start(usize),
@@ -40,7 +40,7 @@ pub(super) enum Task {
     },
     /// The others notice that the process of this member has ended.
     Missed(MemberId),
-    /// To the process that runs with this incarnation.
+    /// Delivers a message to the process with this incarnation.
     Deliver(Box<Message>, u64),
     /// A member dials another one again after their connection broke.
     Redial(MemberId, MemberId),
@@ -49,17 +49,17 @@ pub(super) enum Task {
         member: usize,
         life: u64,
     },
-    /// A newcomer asks who it is.
+    /// A new member sends a join request.
     Join {
         member: usize,
         life: u64,
     },
-    /// A process dials those that it is not connected to.
+    /// A process dials its disconnected peers.
     Dial {
         member: usize,
         life: u64,
     },
-    /// A member that was removed has said its last words.
+    /// A removed member exits after its grace period.
     Leave {
         member: usize,
         life: u64,
@@ -68,23 +68,23 @@ pub(super) enum Task {
     Operate(usize),
     /// A client makes its next request.
     Client(usize),
-    /// A handler goes on with what it waited for.
+    /// Polls a woken request handler.
     Poll(u64),
-    /// A client has waited long enough.
+    /// A client's request times out.
     TimeOut(u64),
     Watcher(usize),
-    /// A client that takes a lock in turns does the next thing.
+    /// A lock client takes its next step.
     Holder(usize),
-    /// Those who use recipes go on.
+    /// Polls the recipe clients.
     Tenants,
-    /// It says by its stream that it lives.
+    /// A session heartbeat reaches the member.
     Beat {
         at: usize,
         life: u64,
         stream: u64,
         number: u64,
     },
-    /// For so long nobody else has what it holds.
+    /// A heartbeat response reaches the client: its locks are safe for `safe_ms`.
     Promise {
         at: usize,
         life: u64,
@@ -99,11 +99,11 @@ pub(super) enum Task {
         lease: LeaseId,
         stream: u64,
     },
-    /// A transfer of an archive goes on.
+    /// Advances a snapshot transfer.
     Archive(u64),
     PastRead,
     Misfortune,
-    /// The trouble with this number is over.
+    /// Clears the fault with this number.
     Relief(u64),
 }
 
@@ -123,13 +123,13 @@ impl Schedule {
         self.at(self.now_us + delay_us, task);
     }
 
-    /// Of two things that are due at once the one that was scheduled first comes first.
+    /// Schedules a task. Tasks due at the same time run in FIFO order.
     pub(super) fn at(&mut self, at_us: u64, task: Task) {
         self.sequence += 1;
         self.due.insert((at_us.max(self.now_us), self.sequence), task);
     }
 
-    /// The next thing, and time goes on to it.
+    /// Pops the next task and advances time to it.
     pub(super) fn next(&mut self) -> Option<Task> {
         let ((at_us, _), task) = self.due.pop_first()?;
         self.now_us = at_us;

@@ -1,5 +1,5 @@
-//! What was seen of a cluster, as plain data: the only thing that invariants judge. The simulator tells it as it happens;
-//! what is recorded of real processes (their logs, and what clients were told) can be told in the same words.
+//! Observations of a cluster, the only input of the invariants. They come from the simulator, or from the logs and
+//! client histories of real processes.
 
 use std::collections::BTreeSet;
 
@@ -26,52 +26,52 @@ use super::table::Config;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub rest: u32,
-    /// What the hub was told, if somebody watched.
+    /// Digest of the changes sent to the watch hub, if collected.
     pub changes: Option<u32>,
 }
 
-/// One thing that was seen.
+/// One observation.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    /// A cluster begins, with these members.
+    /// A cluster was bootstrapped with these members.
     Founded(Vec<Member>),
-    /// A process began, with this on its disk.
+    /// A process started with this state on disk.
     Started(Started),
-    /// What the store of a member holds when it starts, unless it holds half an entry.
+    /// A store's contents at start-up, unless an entry is partly applied.
     Restored(Restored),
     Died(MemberId),
-    /// What was synced on the member's disk is not there any more, or not as it was.
+    /// The member's synced data was lost or corrupted.
     Damaged(MemberId),
-    /// The member has again what it lost, from a leader that proved itself, and its raft runs.
+    /// The member recovered its data from a confirmed leader and started Raft.
     Recovered(MemberId),
-    /// Where raft stands, whenever that changed.
+    /// A member's Raft status changed.
     Standing(MemberId, Standing),
     /// A message left its member.
     Sent(Message),
-    /// Entries were handed to the member's log, not synced yet. They replace what it held from the first of them on.
+    /// Entries were appended but not yet synced. They replace the log from their first index.
     Logged(MemberId, Vec<Slot>),
-    /// The member's log begins anew behind this entry; what it held is gone.
+    /// The member's log was reset to start after this entry.
     LogBegins(MemberId, (LogIndex, Term)),
-    /// A member's state is the one behind this entry, which another member sent.
+    /// A member installed a snapshot at this index.
     Installed(MemberId, LogIndex),
     /// A member applied an entry.
     Applied(MemberId, Slot, Outcome),
-    /// An entry was applied for the first time anywhere: from now on it is the truth.
+    /// An entry was applied for the first time on any member, and joins the committed history.
     Decided(Box<Decided>),
-    /// Whose disks would hold a decided entry if the power failed everywhere now.
+    /// The members whose disks would keep a committed entry through a power loss now.
     Stored {
         slot: Slot,
         holders: BTreeSet<MemberId>,
     },
     /// A client's request began.
     Called(Op, Call),
-    /// A client was answered.
+    /// A client received a response.
     Answered(Op, Answer),
     /// A member responded to a client while its state was at this index.
     Served(MemberId, LogIndex),
-    /// A client will never know.
+    /// A request's outcome is unknown.
     Lost(Op),
-    /// A client was told that nothing was done.
+    /// A request was rejected without effect.
     Refused(Op),
     /// A read of the past was answered, or refused as compacted.
     Past(PastRead),
@@ -81,56 +81,56 @@ pub enum Seen {
         compacted: Revision,
         hash: u32,
     },
-    /// A lease was renewed: the client was told so.
+    /// A lease renewal was acknowledged.
     Renewed(Renewed),
-    /// A stream broke by which the holder of a session was heard of: the lease may end so soon.
+    /// A session's stream broke, so its lease may expire after `left_ms`.
     Hastened {
         lease: LeaseId,
         left_ms: u64,
-        /// Each member's clock when the leader was told.
+        /// Each member's clock when the leader was notified.
         called: Vec<(MemberId, u64)>,
     },
-    /// Who believes to have the lock at this moment, by fencing tokens.
+    /// The fencing tokens of clients that currently believe they hold the lock.
     Held(Vec<Revision>),
-    /// Who had the lock by this token gave it back, and waits for nothing that it wrote.
+    /// The holder of this token released the lock, with no writes in flight.
     Released(Revision),
-    /// Who waits in the line of the lock is told that it has its turn, as of that revision.
+    /// A waiter was granted the lock as of `revision`.
     Turned {
         key: Bytes,
         token: Revision,
         revision: Revision,
     },
     Watch(WatcherId, Watch),
-    /// A member showed somebody keys while authentication was on.
+    /// A member returned keys to a user with authentication on.
     Shown(Shown),
-    /// All is healed and quiet; this member holds this.
+    /// A member's contents after the cluster healed and settled.
     Settled(Restored),
-    /// The process of a member that was removed has ended, because it knows.
+    /// A member exited after learning of its removal.
     Left(MemberId),
 }
 
-/// A request as its client knows it: the same in every attempt.
+/// A client's request ID, the same in every attempt.
 pub type Op = u64;
 pub type WatcherId = usize;
 
-/// An entry and where it stands; `digest` is of its data.
+/// A log entry's position and data digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub index: LogIndex,
     pub term: Term,
     pub digest: u32,
-    /// It is of raft's kind for changes of the membership.
+    /// Whether it is a Raft configuration change.
     pub change: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Started {
     pub member: MemberId,
-    /// Of the folder that it runs on.
+    /// The data directory's ID.
     pub incarnation: u64,
     pub term: Term,
     pub vote: Option<MemberId>,
-    /// Index and term in front of the log.
+    /// Index and term just before the first entry.
     pub base: (LogIndex, Term),
     pub log: Vec<Slot>,
     pub applied: LogIndex,
@@ -153,26 +153,26 @@ pub struct Restored {
     pub auth: (bool, u64),
 }
 
-/// An entry of the truth and what applying it did.
+/// A committed entry and its effects.
 #[derive(Clone, Debug)]
 pub struct Decided {
     pub slot: Slot,
-    /// The entry's; of one of raft's kind, what it holds of ours.
+    /// The entry's data; for a configuration change, the wrapped command.
     pub data: Bytes,
     pub reply: Result<Reply, Error>,
-    /// Of the key space after it; of a repeated request, after its first execution.
+    /// The revision after the entry, or after the first execution of a repeated request.
     pub revision: Revision,
     pub changes: Vec<Change>,
-    /// Of an entry of raft's kind: the configuration that the state made of it.
+    /// The resulting configuration, for a configuration change.
     pub config: Option<Config>,
-    /// The feature level that the state says is agreed upon behind it.
+    /// The agreed feature level after the entry.
     pub level: u32,
     /// Each member's clock, in its own milliseconds.
     pub clocks: Vec<(MemberId, u64)>,
 }
 
 impl Decided {
-    /// The leases that it ended: a client's, or those that ran out.
+    /// Returns the leases that the entry revoked or expired.
     #[must_use]
     pub fn ended(&self) -> Vec<LeaseId> {
         match &self.reply {
@@ -191,7 +191,7 @@ impl Decided {
 
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// The value that its effect is known by, if it writes one.
+    /// A write, with the unique value that identifies its effect, if any.
     Write {
         unique: Option<Bytes>,
     },
@@ -199,13 +199,13 @@ pub enum Call {
         range: KeyRange,
         linearizable: bool,
     },
-    /// Who the members are.
+    /// A member list request.
     Members,
 }
 
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// Of the entry at this index.
+    /// The result of the entry at `index`.
     Write {
         index: LogIndex,
         reply: Result<Reply, Error>,
@@ -215,7 +215,7 @@ pub enum Answer {
         revision: Revision,
         kvs: Vec<mvccpb::KeyValue>,
     },
-    /// As they stood behind this entry.
+    /// The members as of `applied`.
     Members {
         applied: LogIndex,
         members: Vec<Member>,
@@ -226,7 +226,7 @@ pub enum Answer {
 pub struct PastRead {
     pub range: KeyRange,
     pub revision: Revision,
-    /// What is compacted where it was read, afterwards.
+    /// The member's compacted revision after the read.
     pub compacted: Revision,
     pub found: Result<Vec<mvccpb::KeyValue>, Error>,
 }
@@ -242,12 +242,12 @@ pub struct Renewed {
 #[derive(Clone, Debug)]
 pub struct Shown {
     pub caller: Caller,
-    /// The entry behind which it was read.
+    /// The applied index of the read.
     pub applied: LogIndex,
     pub keys: Vec<Bytes>,
 }
 
-/// What a watcher asks for.
+/// A watcher's options.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub range: KeyRange,
@@ -286,7 +286,7 @@ pub enum Watch {
     },
 }
 
-/// Changes as a watcher sees them are told apart by this.
+/// Returns an event's mod revision.
 #[must_use]
 pub fn event_revision(event: &mvccpb::Event) -> Revision {
     Revision(event.kv.as_ref().map_or(0, |kv| kv.mod_revision))

@@ -1,9 +1,9 @@
-//! A run that fails, with as little in it as still fails the same way.
+//! Minimizes a failing run.
 //!
-//! Each misfortune has a number, and draws its time, kind and victim from a stream of its own, so that one can be left out
-//! and the others stay. Halves, quarters and at last single ones are left out while the same invariant breaks (Zeller and
-//! Hildebrandt, *Simplifying and Isolating Failure-Inducing Input*, 2002); so is what goes on in the background. A failure
-//! that hangs on a microsecond keeps most of what was in front of it.
+//! Each fault is numbered and has its own RNG stream, so omitting one leaves the others unchanged. Halves, quarters and
+//! finally single faults are omitted while the same invariant still fails (Zeller and Hildebrandt, *Simplifying and
+//! Isolating Failure-Inducing Input*, 2002). Background options are disabled in the same way. A timing-sensitive
+//! failure keeps most of its earlier faults.
 
 use std::{
     fmt,
@@ -15,33 +15,33 @@ use super::{options::BACKGROUND, world::World};
 /// Runs that are spent on one failure: a few minutes.
 const MOST_RUNS: usize = 300;
 
-/// All that decides a run. Its display is the arguments of `sim` that run it.
+/// The inputs that determine a run. Displays as the arguments for `sim`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Case {
     pub seed: u64,
-    /// As many as that, or as many as the seed says.
+    /// Overrides the seed's cluster size.
     pub members: Option<usize>,
-    /// Before it is healed.
+    /// Duration before healing.
     pub seconds: u64,
-    /// The numbers of the misfortunes that happen, from 1 on; `None`: all.
+    /// The faults to inject, numbered from 1; `None` means all.
     pub only: Option<Vec<u64>>,
-    /// Which of [`BACKGROUND`] are off, whatever the seed says.
+    /// The [`BACKGROUND`] options to disable.
     pub without: Vec<String>,
 }
 
 /// How a run failed.
 #[derive(Clone, Debug)]
 struct Failure {
-    /// The name of the invariant, or the words of a panic without their numbers.
+    /// The invariant's name, or the panic message without digits.
     kind: String,
-    /// Rounded up.
+    /// Time of the failure, rounded up.
     seconds: u64,
-    /// How many had been due.
+    /// Number of faults due before the failure.
     misfortunes: u64,
 }
 
 impl Case {
-    /// Its world, before anything happened. `trace`: print each event.
+    /// Creates the initial world. `trace` prints each event.
     #[must_use]
     pub fn world(&self, trace: bool) -> World {
         let mut world = World::new(self.seed, self.members, trace);
@@ -50,8 +50,8 @@ impl Case {
         world
     }
 
-    /// The least of it that was found to fail as it does; itself if it does not fail. The panics on the way are silenced,
-    /// for all threads.
+    /// Returns the smallest case found that fails the same way, or `self` if it passes. Silences panics in all threads
+    /// meanwhile.
     #[must_use]
     pub fn shrink(&self) -> Self {
         let hook = panic::take_hook();
@@ -84,7 +84,7 @@ impl Case {
             let before = least.clone();
             let mut piece = least.misfortunes().len();
             while piece > 0 {
-                // From the end: what is in front of a change runs exactly as it did.
+                // Start from the end, because the run is unchanged up to the first omitted fault.
                 for gone in least.misfortunes().to_vec().rchunks(piece) {
                     let only = least.misfortunes().iter().copied().filter(|number| !gone.contains(number)).collect();
                     least = fails(Self { only: Some(only), ..least.clone() }).unwrap_or(least);
@@ -105,7 +105,7 @@ impl Case {
         self.only.as_deref().unwrap_or_default()
     }
 
-    /// Without what would have come behind the failure.
+    /// Drops everything after the failure.
     fn up_to(self, failure: &Failure) -> Self {
         let happens = |number: &u64| self.only.as_ref().is_none_or(|only| only.contains(number));
         let only = Some((1..=failure.misfortunes).filter(happens).collect());

@@ -1,5 +1,5 @@
-//! Who belongs to the cluster and who votes, written a second time: the part of [`super::model`] that changes of the
-//! membership mean, and what was agreed upon. As plain as can be, and shares no code with the server but names of things.
+//! The membership and version part of [`super::model`]. It is deliberately simple and shares only types with the
+//! server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +12,12 @@ use conclave_server::{
     version::{Agreed, Version},
 };
 
-/// Who votes, as far as raft goes.
+/// A Raft configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     pub voters: BTreeSet<MemberId>,
     pub learners: BTreeSet<MemberId>,
-    /// Those whose majority is needed too, until the leader has left the joint configuration.
+    /// The old voters of a joint configuration, whose majority is also needed.
     pub outgoing: BTreeSet<MemberId>,
 }
 
@@ -28,7 +28,7 @@ impl Config {
         most(&self.voters) && (self.outgoing.is_empty() || most(&self.outgoing))
     }
 
-    /// Whether each quorum of this configuration shares somebody with each quorum of the other: tries all of them.
+    /// Checks exhaustively that every quorum of `self` intersects every quorum of `other`.
     #[must_use]
     pub fn meets(&self, other: &Self) -> bool {
         let sets = [&self.voters, &self.outgoing, &other.voters, &other.outgoing];
@@ -41,14 +41,14 @@ impl Config {
     }
 }
 
-/// The table of members, raft's configuration, and what was agreed upon.
+/// The member table, Raft configuration and agreed versions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
     pub members: BTreeMap<MemberId, Member>,
     pub removed: BTreeSet<MemberId>,
     pub config: Config,
     pub agreed: Agreed,
-    /// The level that each member said last that it has.
+    /// Each member's last reported feature level.
     levels: BTreeMap<MemberId, u32>,
 }
 
@@ -81,7 +81,8 @@ impl Table {
         Ok(Reply::Members(self.list()))
     }
 
-    /// `of_raft`: the entry is of raft's kind for changes of the membership. `own_term`: it was proposed in its own term.
+    /// Applies a command. `of_raft`: the entry is a Raft configuration change. `own_term`: it was proposed in the
+    /// entry's term.
     pub(super) fn apply(&mut self, kind: &Kind, of_raft: bool, own_term: bool) -> Result<Reply, Error> {
         match kind {
             Kind::MemberPublish(r) => {
@@ -147,7 +148,7 @@ impl Table {
         (started.len(), started.iter().filter(|started| **started).count())
     }
 
-    /// While two majorities are needed, nothing else changes.
+    /// Rejects changes during a joint configuration.
     fn single(&self) -> Result<(), Error> {
         if self.config.outgoing.is_empty() { Ok(()) } else { Err(Error::Unhealthy) }
     }
@@ -176,7 +177,7 @@ impl Table {
         self.listed()
     }
 
-    /// True: it comes for the first time.
+    /// Validates a join and returns whether it is the member's first.
     fn is_news(&self, id: MemberId, r: &entry::MemberJoin) -> Result<bool, Error> {
         let member = &self.members[&id];
         match member.joined {
@@ -297,7 +298,7 @@ mod tests {
         Config { voters: set(voters), learners: BTreeSet::new(), outgoing: set(outgoing) }
     }
 
-    /// One step keeps two majorities together, two at once do not, and a joint configuration meets both of its ends.
+    /// Quorums overlap after one change but not after two. A joint configuration overlaps both of its sides.
     #[test]
     fn quorums_meet_where_one_voter_differs() {
         let three = config(&[1, 2, 3], &[]);

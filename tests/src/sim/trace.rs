@@ -1,5 +1,5 @@
-//! The trace: one line an event, so that a failing seed can be read from its end backwards. Who leads, what is decided,
-//! what is cut and what was lost; with `--trace` each message too.
+//! Records one line per event, for debugging a failing seed: leaders, commits, partitions and losses. `--trace` adds
+//! every message.
 
 use std::{collections::VecDeque, fmt::Write as _};
 
@@ -15,11 +15,11 @@ use prost::Message as _;
 
 use super::world::World;
 
-/// Lines that a run which fails prints, if it was not traced.
+/// Lines printed when an untraced run fails.
 const LAST_LINES: usize = 80;
 
 pub(super) struct Trace {
-    /// Over all lines and messages: equal for equal seeds.
+    /// Hash of all lines and messages; equal for equal seeds.
     hash: u32,
     print: bool,
     last_lines: VecDeque<String>,
@@ -34,7 +34,7 @@ impl Trace {
         self.hash
     }
 
-    /// Whether anybody reads each message.
+    /// Returns whether every event is printed.
     pub(super) fn is_printed(&self) -> bool {
         self.print
     }
@@ -52,7 +52,7 @@ impl Trace {
         self.last_lines.push_back(line);
     }
 
-    /// A message; `fate` is what becomes of it.
+    /// Records a message and its outcome (`fate`).
     pub(super) fn message(&mut self, now_us: u64, message: &Message, fate: &str) {
         for part in [message.from.0, message.to.0, message.term.0, message.index.0, message.entries.len() as u64] {
             self.hash = crc32c::crc32c_append(self.hash, &part.to_le_bytes());
@@ -67,7 +67,7 @@ impl Trace {
     }
 }
 
-/// A message as one says it.
+/// Formats a message for the trace.
 fn describe(message: &Message) -> String {
     let Message { kind, from, to, term, index, log_term, commit, reject, reject_hint, entries, .. } = message;
     let behind = format!("behind {index}@{log_term}");
@@ -89,7 +89,7 @@ fn describe(message: &Message) -> String {
     format!("m{from}→m{to} term {term}: {what}")
 }
 
-/// What an entry does.
+/// Describes an entry's command.
 pub(super) fn command(data: &[u8]) -> String {
     if data.is_empty() {
         return "the first entry of a term".to_owned();
@@ -129,7 +129,7 @@ impl World {
         self.trace.line(self.schedule.now_us(), line);
     }
 
-    /// Where raft stands, when that is news.
+    /// Records a change of term or leader.
     pub(super) fn note_standing(&mut self, id: MemberId, before: Standing, now: Standing) {
         let same = (before.term, before.leader, before.leading) == (now.term, now.leader, now.leading);
         if same {
@@ -143,7 +143,7 @@ impl World {
         self.note(format_args!("m{id} {role} in term {}, commit {}", now.term, now.commit));
     }
 
-    /// How all members stand.
+    /// Describes every member's status.
     pub(super) fn standing(&self) -> String {
         let mut out = String::new();
         for (place, machine) in self.machines.iter().enumerate() {
@@ -180,7 +180,7 @@ impl World {
 }
 
 impl Drop for World {
-    /// A run that fails tells how it came to that.
+    /// Prints diagnostics for a failed or traced run.
     fn drop(&mut self) {
         if self.trace.is_printed() {
             println!("{}\n{}", self.picture.show(usize::MAX), self.standing());

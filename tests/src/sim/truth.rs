@@ -1,4 +1,4 @@
-//! What really happened: the entries that were applied anywhere, in their order, and what the model says they do.
+//! The committed history: the entries applied on any member, in order, with their effects in the model.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,22 +22,22 @@ use super::{
     table::{Config, Table},
 };
 
-/// One entry of the truth.
+/// One committed entry.
 #[derive(Clone, Debug)]
 pub struct True {
     pub slot: Slot,
     pub entry: Option<entry::Entry>,
     pub expected: Expected,
-    /// Where the key space and the leases stand behind it.
+    /// The store's position and leases after the entry.
     pub position: Position,
     pub leases: Vec<(LeaseId, Grant)>,
-    /// Keys that hung on the lease that it revokes, in front of it.
+    /// The keys that were attached to the leases it ends.
     pub attached: Vec<Bytes>,
-    /// Who belongs to the cluster behind it.
+    /// The membership after the entry.
     pub table: Arc<Table>,
-    /// Type and member of the alarms that stand.
+    /// Type and member of each active alarm.
     pub alarms: BTreeSet<(i32, u64)>,
-    /// Who may do what.
+    /// The permissions after the entry.
     pub rights: Arc<Rights>,
 }
 
@@ -46,7 +46,7 @@ impl True {
         self.entry.as_ref()?.command.as_ref()?.kind.as_ref()
     }
 
-    /// On whose behalf it was proposed.
+    /// Returns the user that the entry was proposed for.
     pub(super) fn caller(&self) -> Option<&entry::Caller> {
         self.entry.as_ref()?.header.as_ref()?.caller.as_ref()
     }
@@ -67,7 +67,7 @@ impl Truth {
         Self { model: Model::new(), ..Self::default() }
     }
 
-    /// A cluster begins.
+    /// Records the initial members.
     pub fn found(&mut self, founders: &[Member]) {
         self.model.found(founders);
         self.configs = vec![(LogIndex(0), self.model.table().config.clone())];
@@ -135,23 +135,23 @@ impl Truth {
         self.model.position()
     }
 
-    /// Who belongs to the cluster now.
+    /// Returns the current membership.
     #[must_use]
     pub fn table(&self) -> Arc<Table> {
         self.model.table()
     }
 
-    /// Who may do what now.
+    /// Returns the current permissions.
     #[must_use]
     pub fn rights(&self) -> Arc<Rights> {
         self.model.rights()
     }
 
-    /// The configuration behind an entry, and the one before that: an entry is committed in one of the two, because a
-    /// change is in force when it is applied, and the next one is made only then.
+    /// Returns the configuration after an entry, and the previous one. The entry commits under one of them, because a
+    /// change takes effect on apply and the next is proposed only then.
     ///
     /// # Panics
-    /// If no cluster was founded.
+    /// If no cluster was bootstrapped.
     #[must_use]
     pub fn configs(&self, index: LogIndex) -> (&Config, &Config) {
         let upto = self.configs.iter().rposition(|(made, _)| *made <= index).expect("a cluster was founded");
@@ -164,7 +164,7 @@ impl Truth {
         self.model.read(range, revision)
     }
 
-    /// What a watcher is owed from `from` on.
+    /// Returns the changes that a watcher must receive, starting at `from`.
     pub fn owed<'a>(&'a self, wish: &'a Wish, from: Revision) -> impl Iterator<Item = (Revision, Vec<&'a Change>)> {
         self.changes.range(from..).filter_map(move |(revision, changes)| {
             let wanted: Vec<_> = changes.iter().filter(|change| wish.is_for(change)).collect();
@@ -172,7 +172,7 @@ impl Truth {
         })
     }
 
-    /// What became of a key at a revision.
+    /// Returns a key's change at a revision.
     #[must_use]
     pub fn change(&self, revision: Revision, key: &[u8]) -> Option<&Change> {
         self.changes.get(&revision)?.iter().find(|change| change.kv.key == key)

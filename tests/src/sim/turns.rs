@@ -26,7 +26,7 @@ use super::{
 
 /// The size that a simulated disk reports.
 const DISK_BYTES: u64 = 1 << 40;
-/// One in how many decided entries is looked for on all disks: each look opens every log.
+/// One in this many committed entries is checked on all disks. Each check opens every log.
 const LOOK_ONE_IN: u32 = 8;
 
 impl World {
@@ -179,7 +179,7 @@ impl World {
         self.see(&Seen::Restored(found));
     }
 
-    /// An entry that nobody applied before is the truth from now on.
+    /// Adds an entry to the committed history on its first application.
     fn decide(&mut self, entry: &LogEntry, applied: &Applied) {
         if entry.index != self.judge.truth().applied().next() {
             return;

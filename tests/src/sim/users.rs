@@ -1,6 +1,5 @@
-//! Clients as users: while authentication is on, each says who it is by what it was once told, and operators change what users
-//! may do. What is asked for is judged by the server's own door ([`state::authorize`]): of a write when the entry is applied, of a
-//! read on the view that it is answered from.
+//! Simulates authentication. Clients present cached tokens while operators change permissions. The server's
+//! [`state::authorize`] checks writes at apply time, and reads on the view that serves them.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -29,8 +28,8 @@ const USERS: [&str; 3] = [ROOT, "u1", "u2"];
 const ROLES: [&str; 2] = ["r1", "r2"];
 
 impl World {
-    /// On whose behalf a request is made at a member. A client shows the token that it has, or its password for a new one;
-    /// all others are operators, whose tokens are never old.
+    /// Returns the caller for a request. A client uses its cached token or authenticates again. All other requesters
+    /// act as root, with a token that is never stale.
     pub(super) fn caller(&mut self, by: Asker, member: usize) -> Option<Caller> {
         if !self.options.users {
             return None;
@@ -41,14 +40,14 @@ impl World {
         if self.clients[client].token.is_none() || self.rng.random_ratio(1, 4) {
             let view = self.machines[member].member.as_ref()?.state().read_view();
             let auth_revision = auth::status(&view.view).revision;
-            // Half of them may do everything, so that not all is refused.
+            // Half are root, so that many requests succeed.
             let user = USERS[self.rng.random_range(0..4) % USERS.len()].to_owned();
             self.clients[client].token = Some(Caller { user, auth_revision });
         }
         self.clients[client].token.clone()
     }
 
-    /// Whether a client may read this: `Door::judge`.
+    /// Authorizes a read, like `Door::judge`.
     pub(super) fn may_read(&mut self, by: Asker, view: &ReadView, range: &KeyRange, caller: Option<&Caller>) -> bool {
         let (key, range_end): (&[u8], &[u8]) = match range {
             KeyRange::One(key) => (key, &[]),
@@ -64,7 +63,7 @@ impl World {
         }
     }
 
-    /// What a member shows, and to whom.
+    /// Reports the keys returned to a user to the checker.
     pub(super) fn shown(&mut self, view: &ReadView, caller: Option<Caller>, kvs: &[conclave_proto::mvccpb::KeyValue]) {
         if let Some(caller) = caller.filter(|_| view.guarded) {
             self.counts.guarded_reads += 1;
@@ -73,7 +72,7 @@ impl World {
         }
     }
 
-    /// Who shows an old token gets a new one next time.
+    /// Counts an auth error, and makes the client authenticate again.
     pub(super) fn refused_rights(&mut self, by: Asker, error: Error) {
         self.counts.denied += u64::from(error == Error::PermissionDenied);
         self.counts.outdated += u64::from(error == Error::AuthOldRevision);
@@ -84,7 +83,7 @@ impl World {
         }
     }
 
-    /// An operator turns authentication on, step by step, and then gives rights and takes them back.
+    /// Returns an operator's next auth command: first the steps to enable it, then random changes.
     pub(super) fn change_rights(&mut self) -> Kind {
         let rights = self.judge.truth().rights();
         if !rights.enabled {
@@ -113,7 +112,7 @@ impl World {
     }
 }
 
-/// The next thing that is missing before authentication can be on.
+/// Returns the next step towards enabling authentication.
 fn turn_on(rights: &Rights) -> Kind {
     let root = || ROOT.to_owned();
     if let Some(name) = USERS.iter().find(|name| !rights.users.contains_key(**name)) {

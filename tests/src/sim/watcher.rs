@@ -1,5 +1,5 @@
-//! A client that watches: one stream with one watcher, at one member after the other. It tells what it was told, and
-//! remembers only where to go on.
+//! A simulated watch client with one watcher, which moves between members. It reports its responses and keeps only its
+//! resume revision.
 
 use std::{
     sync::Arc,
@@ -26,15 +26,15 @@ const OUTBOX_BYTES: usize = 2_000;
 
 pub(super) struct Watcher {
     pub(super) wish: Wish,
-    /// The first revision that it was not told of; 0 before the first answer.
+    /// The first undelivered revision; 0 before the first response.
     pub(super) next: Revision,
-    /// Where its stream is open.
+    /// The member that serves the stream.
     pub(super) member: Option<usize>,
     stream: Option<(StreamId, Arc<Outbox>)>,
 }
 
 impl Watcher {
-    /// Observes who has the lock.
+    /// Creates a watcher of the lock's wait queue.
     pub(super) fn of_the_lock() -> Self {
         let wish = Wish { range: holders::line(), no_put: false, no_delete: false, prev_kv: false };
         Self { wish, next: Revision(0), member: None, stream: None }
@@ -43,7 +43,7 @@ impl Watcher {
     pub(super) fn random(rng: &mut impl Rng) -> Self {
         let (from, mut to) = (commands::key(rng), commands::range_end(rng));
         if to <= from {
-            // To the end: an empty range is refused.
+            // An empty range is rejected, so watch to the end of the key space.
             to = Bytes::from_static(b"\0");
         }
         let range = KeyRange::parse(&from, &to);
@@ -53,13 +53,13 @@ impl Watcher {
         Self { wish, next: Revision(0), member: None, stream: None }
     }
 
-    /// Its member died, or was cut off: what was in the queues is gone.
+    /// Drops the stream and its queued responses after a crash or disconnect.
     pub(super) fn cut_off(&mut self) {
         self.stream = None;
         self.member = None;
     }
 
-    /// Asks for what it was not told yet.
+    /// Opens a stream at the resume revision.
     pub(super) fn open(&mut self, member: usize, inbox: &Inbox) -> Watch {
         let stream = inbox.next_stream();
         let outbox = Outbox::new(OUTBOX_BYTES);
@@ -88,7 +88,7 @@ impl Watcher {
         self.member = None;
     }
 
-    /// It wants nothing before this revision any more, which is yet to come.
+    /// Moves the resume point to a future revision.
     pub(super) fn skip_to(&mut self, revision: Revision) {
         if self.wish.range != holders::line() {
             self.next = self.next.max(revision);
@@ -101,7 +101,7 @@ impl Watcher {
         }
     }
 
-    /// Takes what its outbox holds.
+    /// Drains the outbox.
     pub(super) fn take(&mut self, inbox: &Inbox) -> Vec<Watch> {
         let Some((stream, outbox)) = self.stream.clone() else { return Vec::new() };
         let mut frames: Vec<Frame> = Vec::new();

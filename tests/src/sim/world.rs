@@ -1,5 +1,4 @@
-//! A cluster on its machines, with its clients, from one seed: what is due next happens, and everything that happens is
-//! shown to the judge.
+//! The simulation's main loop. It runs scheduled events and reports every observation to the checker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +36,7 @@ use super::{
 
 const WATCHERS: usize = 4;
 
-/// See the top of this file.
+/// A simulated cluster with its machines and clients, determined by one seed.
 pub struct World {
     pub(super) seed: u64,
     pub(super) options: Options,
@@ -55,13 +54,13 @@ pub struct World {
     pub(super) leases: Leases,
     pub(super) holders: Vec<Holder>,
     pub(super) tenants: Tenants,
-    /// Places in the line that were given back by way of a member.
+    /// Released waiter keys, with the member that handled each release.
     pub(super) released: BTreeSet<(usize, Revision, Bytes)>,
     pub(super) slow: Option<SlowReader>,
     pub(super) troubles: BTreeMap<u64, Trouble>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
     pub(super) operators: Operators,
-    /// Numbers operations, attempts and troubles.
+    /// ID counter for operations, attempts and faults.
     pub(super) sequence: u64,
     pub(super) leader: Option<MemberId>,
     pub(super) last_leader: Option<MemberId>,
@@ -69,14 +68,14 @@ pub struct World {
     pub(super) counts: Counts,
     pub(super) trace: Trace,
     pub(super) picture: Picture,
-    /// How many were due so far, and the numbers of those that happen if not all do.
+    /// Number of faults due so far. `only` optionally selects those to inject.
     pub(super) misfortunes: u64,
     pub(super) only: Option<Vec<u64>>,
     recorded: Option<Vec<Seen>>,
 }
 
 impl World {
-    /// `members`: as many as that, or as many as the seed says. `trace`: print each event.
+    /// Creates a world from a seed. `members` overrides the cluster size; `trace` prints each event.
     #[must_use]
     pub fn new(seed: u64, members: Option<usize>, trace: bool) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -85,7 +84,7 @@ impl World {
         Self::with(seed, options, rng, trace)
     }
 
-    /// With these options, whatever the seed says.
+    /// Creates a world with explicit options.
     #[must_use]
     pub fn of(seed: u64, options: Options, trace: bool) -> Self {
         Self::with(seed, options, ChaCha8Rng::seed_from_u64(seed), trace)
@@ -139,17 +138,17 @@ impl World {
         world
     }
 
-    /// What this seed does, in one line.
+    /// Returns the run's options.
     #[must_use]
     pub fn options(&self) -> Options {
         self.options
     }
 
-    /// Runs for so long with misfortunes, then heals and demands that everything comes right. Returns what happened, and
-    /// a hash over the trace: equal for equal seeds.
+    /// Runs with faults for `run_ms`, then heals and checks recovery. Returns the counters and a trace hash, which is
+    /// equal for equal seeds.
     ///
     /// # Panics
-    /// If something that must be so is not.
+    /// If an invariant is violated.
     pub fn run(mut self, run_ms: u64) -> (Counts, u32) {
         self.go(run_ms);
         (self.counts, self.trace.hash())
@@ -167,10 +166,10 @@ impl World {
         self.sum_up();
     }
 
-    /// As [`World::run`], and returns all that was seen.
+    /// Like [`World::run`], but returns all observations.
     ///
     /// # Panics
-    /// If something that must be so is not.
+    /// If an invariant is violated.
     #[must_use]
     pub fn record(mut self, run_ms: u64) -> Vec<Seen> {
         self.recorded = Some(Vec::new());
@@ -262,7 +261,7 @@ impl World {
         }
     }
 
-    /// A paused process does everything that it missed when it goes on.
+    /// Defers a paused process's task until it resumes.
     pub(super) fn put_off(&mut self, member: usize, task: Task) {
         let until = self.machines[member].paused_until_us;
         self.schedule.at(until, task);
@@ -272,7 +271,7 @@ impl World {
         self.machines[member].paused_until_us > self.schedule.now_us()
     }
 
-    /// The place of a member among the machines: ids begin at 1.
+    /// Converts a member ID (from 1) to a machine index.
     pub(super) fn place(id: MemberId) -> usize {
         usize::try_from(id.0 - 1).expect("a small id")
     }
@@ -287,7 +286,7 @@ impl World {
         machine.probe.lock().clock_us = machine.local_us(self.schedule.now_us());
     }
 
-    /// All clocks, as the judge wants them.
+    /// Returns every machine's clock reading.
     pub(super) fn clocks(&self) -> Vec<(MemberId, u64)> {
         let now_us = self.schedule.now_us();
         self.machines.iter().map(|machine| (machine.id, machine.local_ms(now_us))).collect()
@@ -306,13 +305,13 @@ impl World {
         self.rng.random_range(0..=self.options.calm_ms * 2_000)
     }
 
-    /// Members that clients reach: they run, and serve.
+    /// Returns the members that accept client requests.
     pub(super) fn serving(&self) -> Vec<usize> {
         let serves = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.serves());
         (0..self.machines.len()).filter(|place| serves(&self.machines[*place])).collect()
     }
 
-    /// Makes each thread that has something to do run soon.
+    /// Schedules each thread that has work.
     pub(super) fn wake(&mut self, member: usize) {
         let Some(running) = &mut self.machines[member].member else { return };
         let (woken, queued) = (running.dispatch(), running.node.queued());
@@ -338,7 +337,7 @@ impl World {
         self.schedule.after(delay, Task::Turn { member, life, thread });
     }
 
-    /// How long a thread takes until it has done its turn.
+    /// Returns the delay until a thread's next step.
     fn delay_us(&mut self, member: usize, thread: Thread) -> u64 {
         let Options { turn_us, sync_us, stalls, .. } = self.options;
         let slow = self.machines[member].slow_until_us > self.schedule.now_us();
@@ -358,10 +357,10 @@ impl World {
         rng.random_range(usual / 2..=usual * 2)
     }
 
-    /// Shows the judge what happened.
+    /// Reports an observation to the checker.
     ///
     /// # Panics
-    /// If an invariant is broken.
+    /// If an invariant is violated.
     #[track_caller]
     pub(super) fn see(&mut self, seen: &Seen) {
         self.tenants.see(seen);

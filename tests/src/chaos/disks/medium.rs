@@ -1,11 +1,12 @@
-//! What a file system remembers, and what it forgets when the power goes.
+//! Models which file system state survives a power loss.
 //!
-//! The promises are those that Linux file systems have in common (Pillai and others, *All File Systems Are Not Created
-//! Equal*, OSDI 2014; Rebello and others, *Can Applications Recover from fsync Failures?*, ATC 2020):
+//! The guarantees are those common to Linux file systems (Pillai et al., *All File Systems Are Not Created Equal*, OSDI
+//! 2014; Rebello et al., *Can Applications Recover from fsync Failures?*, ATC 2020):
 //!
-//! - Of sectors that were overwritten and not synced any subset survives; of what was appended, any beginning.
-//! - Names change in their order, and are durable when a *folder* was synced. Syncing a file says nothing of its name.
-//! - A sync that fails leaves its sectors readable and clean: the next one succeeds without writing them.
+//! - Any subset of unsynced overwritten sectors may survive, and any prefix of an append.
+//! - Directory entries change in order, and become durable when a *directory* is synced. Syncing a file does not
+//!   persist its name.
+//! - A failed sync leaves its sectors readable and clean: the next sync succeeds without writing them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,18 +17,18 @@ use rand::{Rng, RngExt};
 
 const SECTOR: u64 = 512;
 
-/// The number of a file or a folder. None is given twice, and none is freed: a medium lives for one round.
+/// An inode number. Never freed or reused, as a medium lasts only one round.
 pub(super) type Inode = u64;
-/// FUSE's.
+/// FUSE's root inode.
 pub(super) const ROOT: Inode = 1;
 
-/// By folder and name.
+/// Inodes by parent directory and name.
 type Names = BTreeMap<(Inode, OsString), Inode>;
 
 #[derive(Clone, Default)]
 struct Content {
     length: u64,
-    /// Those that are not all zeros.
+    /// Missing sectors read as zeros.
     sectors: BTreeMap<u64, Box<[u8; SECTOR as usize]>>,
 }
 
@@ -48,7 +49,7 @@ impl Content {
     }
 }
 
-/// A file or a folder.
+/// A file or directory.
 #[derive(Default)]
 pub(super) struct Node {
     pub(super) is_folder: bool,
@@ -90,7 +91,7 @@ impl Node {
         self.cached.length = self.length().max(offset);
     }
 
-    /// What is cut off is gone at once, which is the worst that may happen.
+    /// Truncation is durable immediately, which is the worst case.
     pub(super) fn resize(&mut self, length: u64) {
         self.cached.resize(length);
         self.durable.resize(length.min(self.durable.length));
@@ -124,7 +125,7 @@ impl Node {
 pub(super) struct Medium {
     nodes: Vec<Node>,
     names: Names,
-    /// How the names were before each change since the last sync of a folder.
+    /// The names before each change since the last directory sync.
     earlier: Vec<Names>,
 }
 
@@ -163,7 +164,7 @@ impl Medium {
         self.names.insert((folder, name.to_owned()), inode);
     }
 
-    /// Takes a name away, and gives another in the same step if there is one.
+    /// Renames an entry atomically, or unlinks it if `to` is `None`.
     pub(super) fn rename(&mut self, folder: Inode, name: &OsStr, to: Option<(Inode, &OsStr)>) {
         self.earlier.push(self.names.clone());
         if let Some((inode, (folder, name))) = self.names.remove(&(folder, name.to_owned())).zip(to) {
@@ -193,7 +194,8 @@ mod tests {
 
     use super::*;
 
-    /// All that is left of a file of two synced sectors after `then` and a power cut, in many tries; `None`: not even its name.
+    /// Returns the observed contents of a synced two-sector file after `then` and a power cut, over many seeds. `None`
+    /// means the file is gone.
     fn left(then: impl Fn(&mut Medium, Inode)) -> BTreeSet<Option<Vec<u8>>> {
         let once = |seed| {
             let mut medium = Medium::new();

@@ -1,8 +1,7 @@
-//! Disks that are slow, fail, are full or lose their power under running members.
+//! Injects disk faults into running members: slow syncs, I/O errors, full disks and power loss.
 //!
-//! There are two kinds, and a round has one of them. A *shim* is a file system of ours (`shim`), which knows what was synced
-//! (`medium`) and so can lose the rest. On the machine's *own* file system `strace` is attached to the member, and delays
-//! its calls or has them fail.
+//! A round uses one of two disk kinds. A FUSE file system (`shim`) tracks synced data (`medium`) and can lose the rest.
+//! On the host's *own* file system, `strace` delays or fails the member's system calls.
 
 mod medium;
 mod shim;
@@ -21,12 +20,12 @@ use shim::Shim;
 
 use crate::process::end_tracer;
 
-/// What is wrong with a disk.
+/// A disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ailment {
-    /// Each sync takes so long.
+    /// Each sync takes this long.
     Slow(Duration),
-    /// The write or sync with this number fails with EIO, and all behind it.
+    /// Writes and syncs fail with EIO, starting at call number `after`.
     Failing { after: u32 },
     /// ENOSPC.
     Full,
@@ -34,7 +33,7 @@ pub enum Ailment {
     Off,
 }
 
-/// One member's.
+/// One member's disk.
 pub struct Disk {
     at: PathBuf,
     kind: Kind,
@@ -45,10 +44,10 @@ enum Kind {
     Own { tracer: Option<Child> },
 }
 
-/// Whether both kinds can be had.
+/// Checks that both disk kinds are available.
 ///
 /// # Errors
-/// Why not.
+/// Fails if `strace` or FUSE does not work.
 pub fn possible() -> Result<()> {
     let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).status().context("strace")?;
     ensure!(traced.success(), "strace may not trace");
@@ -57,10 +56,10 @@ pub fn possible() -> Result<()> {
 }
 
 impl Disk {
-    /// An empty one at this folder.
+    /// Creates an empty disk at this directory.
     ///
     /// # Errors
-    /// If it cannot be mounted.
+    /// Fails if it cannot be mounted.
     pub fn make(at: &Path, is_shim: bool) -> Result<Self> {
         fs::create_dir_all(at)?;
         let kind = if is_shim {
@@ -78,16 +77,16 @@ impl Disk {
         &self.at
     }
 
-    /// From now on, and in the place of what it had before. `user`: the process of its member.
+    /// Injects a fault, replacing the current one. `user` is the member's PID.
     ///
     /// # Errors
-    /// If the tracer does not start.
+    /// Fails if the tracer does not start.
     pub fn ail(&mut self, ailment: Ailment, user: u32) -> Result<()> {
         self.cure();
         match &mut self.kind {
             Kind::Shim { shim, .. } => shim.state().ailment = Some(ailment),
             Kind::Own { tracer } => {
-                // `write` is left alone, which sockets take too.
+                // Skip `write`, which sockets also use.
                 let inject = match ailment {
                     Ailment::Slow(time) => format!("fdatasync,fsync:delay_enter={}", time.as_micros()),
                     Ailment::Failing { after } => format!("fdatasync,fsync,pwrite64:error=EIO:when={after}+"),
@@ -103,7 +102,7 @@ impl Disk {
         Ok(())
     }
 
-    /// It is well again.
+    /// Clears the fault.
     pub fn cure(&mut self) {
         match &mut self.kind {
             Kind::Shim { shim, .. } => shim.state().ailment = None,
@@ -115,8 +114,8 @@ impl Disk {
         }
     }
 
-    /// Forgets what it may forget, and is well again; how many files lost something. To be called when it was
-    /// [`Ailment::Off`] while its member was killed, since a process does not end before its sync has.
+    /// Randomly drops unsynced data, clears the fault and returns the number of affected files. The disk must be
+    /// [`Ailment::Off`] during the kill, because a process finishes its sync before it exits.
     pub fn lose_power(&mut self, rng: &mut impl Rng) -> usize {
         let Kind::Shim { shim, .. } = &self.kind else { return 0 };
         let mut state = shim.state();
@@ -124,7 +123,7 @@ impl Disk {
         state.medium.power_off(rng)
     }
 
-    /// Copies what would go with this process to `FOLDER.kept`, as far as that can be done.
+    /// Copies an in-memory disk to `DIR.kept`, best effort.
     pub fn keep(&self) {
         if let Kind::Shim { .. } = self.kind {
             let kept = self.at.with_extension("kept");

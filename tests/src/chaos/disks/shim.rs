@@ -20,14 +20,14 @@ use super::{
 };
 
 const BLOCK: u32 = 4_096;
-/// What it says that it holds: 1 GiB.
+/// Reported capacity: 1 GiB.
 const BLOCKS: u64 = 1 << 18;
 const NOT_CACHED: &Duration = &Duration::ZERO;
 
 pub(super) struct State {
     pub(super) medium: Medium,
     pub(super) ailment: Option<Ailment>,
-    /// What each open folder held when it was opened, by its handle.
+    /// Each directory's entries when it was opened, by handle.
     listings: BTreeMap<u64, Vec<(OsString, Inode)>>,
 }
 
@@ -58,7 +58,7 @@ impl State {
     }
 }
 
-/// Clones share it.
+/// The FUSE file system. Clones share state.
 #[derive(Clone)]
 pub(super) struct Shim(Arc<Mutex<State>>);
 
@@ -228,7 +228,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::ENOSPC);
         }
         if state.fails() {
-            // Failed is not absent.
+            // A failed write may still be partly applied.
             state.medium.node(inode.0).write(offset, &bytes[..bytes.len() / 2]);
             return reply.error(Errno::EIO);
         }
@@ -250,7 +250,7 @@ impl Filesystem for Shim {
         if state.is_full() {
             return reply.error(Errno::ENOSPC);
         }
-        // The other modes that members use keep the size, and concern only what lies behind it.
+        // The other modes that members use keep the size and only affect space past the end.
         if mode == 0 {
             let node = state.medium.node(inode.0);
             node.resize(node.length().max(offset + length));

@@ -1,16 +1,17 @@
-//! A second opinion, which does not look at revisions: strict serializability by search, in windows of a long history.
+//! An independent strict serializability checker that searches windows of a history and ignores revisions.
 //!
-//! [`super::check`] reads the order of the writes off the revisions, and nobody else would notice a mistake in how it does that.
-//! Here only calls, answers and times count. There must be an order of the requests in which each answer is what a plain map
-//! says; to find it is exponential at worst, so it is looked for in windows of two hundred requests ([`search`]).
+//! It guards against mistakes in [`super::check`], which derives the write order from revisions. Using only requests,
+//! responses and times, it looks for an order in which every response matches a plain map. That is exponential in the
+//! worst case, so windows hold 200 requests ([`search`]).
 //!
-//! - What a window does not hold as a whole is taken for a write without an answer, whatever it asked for. What a key held
-//!   in front of the window nobody says: the first who looks does, if it was written by then. Each window begins in the middle
-//!   of the one before, so that few requests are judged at edges only.
-//! - A mod revision is no more than the name by which a client calls a value that it was told.
-//! - Reads of the past and serializable ones are true by their revisions, or not at all: they are left out.
+//! - A request that is not fully inside the window is treated as an unconditional write with unknown outcome. A key's
+//!   initial value is set by its first observation, if that value was written earlier. Windows overlap by half, so few
+//!   requests are checked only at an edge.
+//! - A mod revision serves only as a name for a value that a client observed.
+//! - Historical and serializable reads can only be checked by revision, so they are omitted.
 //!
-//! References: Wing and Gong, *Testing and verifying concurrent objects* (1993); Lowe, *Testing for linearizability* (2017).
+//! References: Wing and Gong, *Testing and verifying concurrent objects* (1993); Lowe, *Testing for linearizability*
+//! (2017).
 
 mod search;
 #[cfg(test)]
@@ -27,10 +28,10 @@ use search::{Cell, Fact, Search, Step};
 /// Requests of a window.
 const WINDOW: usize = 200;
 
-/// Judges a history; in how many windows.
+/// Checks a history and returns the number of windows.
 ///
 /// # Errors
-/// A request that no order of its window explains.
+/// Reports a request that no order of its window explains.
 pub fn judge(ops: &[Op]) -> Result<usize, String> {
     let names = Names::of(ops);
     let steps: Vec<_> = ops.iter().enumerate().map(|(n, op)| names.step(n, op)).collect::<Result<_, _>>()?;
@@ -51,7 +52,7 @@ pub fn judge(ops: &[Op]) -> Result<usize, String> {
     Ok(windows)
 }
 
-/// Those that were called and answered within the window, and of the others what somebody in it was told of.
+/// Returns the steps fully inside the window, plus the other writes that they observed.
 fn window(all: &[Step], from: Time, until: Time) -> Vec<Step> {
     let called = all.iter().take_while(|step| step.called < until);
     let here = called.filter(|step| step.returned.is_none_or(|returned| returned >= from));
@@ -60,7 +61,7 @@ fn window(all: &[Step], from: Time, until: Time) -> Vec<Step> {
     let mut told = BTreeMap::<Fact, usize>::new();
     whole.iter().flat_map(|step| &step.needs).for_each(|fact| *told.entry(*fact).or_default() += 1);
     let others = others.into_iter().filter_map(|step| {
-        // What nobody was told of need not have been. No more writes do the same than there are who were told.
+        // Drop unobserved writes, and keep at most one identical write per observation.
         let is_told =
             |fact: &&Fact| told.get_mut(fact).is_some_and(|left| std::mem::replace(left, left.saturating_sub(1)) > 0);
         let writes: Vec<_> = step.writes.iter().filter(is_told).copied().collect();
@@ -69,14 +70,14 @@ fn window(all: &[Step], from: Time, until: Time) -> Vec<Step> {
     whole.into_iter().cloned().chain(others).collect()
 }
 
-/// Keys and values by numbers.
+/// Interned keys and values.
 #[derive(Default)]
 struct Names {
     keys: BTreeMap<Bytes, usize>,
     values: BTreeMap<Bytes, usize>,
-    /// When the author of each value called; never, if nobody wrote it.
+    /// Call time of each value's write, or `Time::MAX` if there is none.
     written: Vec<Time>,
-    /// What clients call a value: its key and the mod revision that they were told.
+    /// Observed values by key and mod revision.
     told: BTreeMap<(Bytes, i64), usize>,
 }
 
@@ -135,7 +136,7 @@ impl Names {
         (self.keys[key], Cell::Holds(self.values[value]))
     }
 
-    /// What a transaction asks for. None: by a name that nobody was told.
+    /// Returns the transaction's condition, or `None` if its mod revision was never observed.
     fn compared(&self, txn: &Txn) -> Option<Fact> {
         let cell = match txn.mod_revision {
             0 => Cell::Absent,
@@ -144,7 +145,7 @@ impl Names {
         Some((self.keys[&txn.key], cell))
     }
 
-    /// None: it did nothing, and says nothing about now.
+    /// Converts a request to a step, or `None` if it neither changes nor observes the current state.
     fn step(&self, n: usize, op: &Op) -> Result<Option<Step>, String> {
         let (returned, answer) = match &op.outcome {
             Outcome::Refused => return Ok(None),
@@ -184,7 +185,7 @@ impl Names {
     }
 }
 
-/// All that the answer to a request shows.
+/// Returns the key-values in a response.
 fn told(op: &Op) -> &[KeyValue] {
     let Outcome::Done { answer, .. } = &op.outcome else { return &[] };
     match answer {

@@ -1,44 +1,44 @@
-//! Wing and Gong's search with Lowe's memory: in which order can requests that overlap have taken effect? One after the other
-//! is tried that was called before any other returned, and no place is tried twice.
+//! Wing and Gong's linearization search with Lowe's memoization. The candidates for each step are the requests called
+//! before any remaining request returned. No state is visited twice.
 
 use std::collections::HashSet;
 
 use super::super::Time;
 
-/// What a key holds.
+/// A key's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Cell {
-    /// Nobody has looked since the window began.
+    /// Not yet observed in this window.
     Unseen,
     Absent,
     /// A value, by its number.
     Holds(usize),
 }
 
-/// A key by its number, and what it holds.
+/// A key's index and state.
 pub(super) type Fact = (usize, Cell);
 
-/// A request as the search knows it.
+/// A request, reduced to preconditions and writes.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    /// Its place in the history.
+    /// Index in the history.
     pub op: usize,
     pub called: Time,
-    /// None: not within the window, or never. It may take effect, or not.
+    /// `None` if the request did not return within the window. Its effect is then optional.
     pub returned: Option<Time>,
-    /// What must be so when it takes effect.
+    /// Preconditions.
     pub needs: Vec<Fact>,
     pub writes: Vec<Fact>,
 }
 
 impl Step {
-    /// A single write without an answer need not be tried before somebody needs it: until then it could as well come later.
+    /// A single write with unknown outcome can be deferred until another step needs it.
     fn can_wait(&self) -> bool {
         self.returned.is_none() && self.writes.len() == 1
     }
 }
 
-/// How far an order has come.
+/// A search state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Place {
     done: Vec<u8>,
@@ -50,13 +50,13 @@ pub(super) struct Search<'a> {
     pub keys: usize,
     /// When the window begins.
     pub from: Time,
-    /// When the author of each value called.
+    /// Call time of each value's write.
     pub written: &'a [Time],
 }
 
 impl Search<'_> {
     /// # Errors
-    /// No order explains all answers; the request that the longest one does not come past.
+    /// If no valid order exists, returns the request that blocks the longest partial order.
     pub(super) fn run(&mut self) -> Result<(), usize> {
         self.steps.sort_by_key(|step| (step.returned.unwrap_or(Time::MAX), step.called));
         let first = Place { done: vec![0; self.steps.len()], cells: vec![Cell::Unseen; self.keys] };
@@ -70,7 +70,7 @@ impl Search<'_> {
             let until = self.steps[next].returned.unwrap_or(Time::MAX);
             let may_be_next = |n: &usize| self.steps[*n].called <= until && !self.steps[*n].can_wait();
             let candidates: Vec<_> = (next..self.steps.len()).filter(waits).filter(may_be_next).collect();
-            // What is true now, and changes nothing, can come now.
+            // A read that matches the current state can be taken greedily.
             if let Some(n) = candidates.iter().find(|n| self.is_true(&place, &self.steps[**n])) {
                 open.push(Place { done: with(&place.done, *n), ..place });
                 continue;
@@ -95,7 +95,7 @@ impl Search<'_> {
         })
     }
 
-    /// It is so, or was from the start, or a write that waited makes it so.
+    /// Satisfies `need` from the current state, the initial state or a deferred write.
     fn come_true(&self, place: &mut Place, need: Fact, until: Time) -> bool {
         let (key, cell) = need;
         let before = std::mem::replace(&mut place.cells[key], cell);
@@ -104,7 +104,7 @@ impl Search<'_> {
         match cell {
             _ if before == cell => true,
             Cell::Holds(value) if before == Cell::Unseen && self.written[value] < self.from => {
-                // Then its author is not to come any more.
+                // Its write has then already happened.
                 authors.next().into_iter().for_each(|author| place.done[author] = 1);
                 true
             }

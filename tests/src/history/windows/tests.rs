@@ -1,4 +1,4 @@
-//! The search is asked about histories that have an order by construction, and about the same after a lie that leaves none.
+//! Tests the search on valid histories and on mutated, invalid ones.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::{super::model::valid, Answer, Call, Op, Outcome, Time, Txn, WINDOW, j
 
 /// Valid histories that must be accepted.
 const HISTORIES: u64 = 10_000;
-/// Of these every so many is bent in each way.
+/// One in this many histories gets every mutation.
 const BENT_ONE_IN: u64 = 10;
 
 type Lie = fn(&mut Vec<Op>, &mut ChaCha8Rng) -> Option<()>;
@@ -111,7 +111,7 @@ fn value(op: &Op) -> Option<&Bytes> {
     }
 }
 
-/// What a put says that it replaced.
+/// Returns the previous key-value in a put's response.
 fn replaced(op: &Op) -> Option<&KeyValue> {
     match &op.outcome {
         Outcome::Done { answer: Answer::Put { prev }, .. } => prev.as_ref(),
@@ -126,7 +126,7 @@ fn failed(op: &Op) -> Option<Option<&KeyValue>> {
     }
 }
 
-/// The first thing that an answer about now shows.
+/// Returns the first key-value of a response about the current state.
 fn shown(op: &Op) -> Option<&KeyValue> {
     let now = !matches!(op.call, Call::Read { linearizable: false, .. } | Call::Read { at: 1.., .. });
     super::told(op).first().filter(|_| now)
@@ -164,7 +164,7 @@ fn put(key: &str, value: &str, called: Time, returned: Time) -> Op {
     op(call, Answer::Put { prev: None }, called, returned)
 }
 
-/// Of keys that nobody else has, each with itself as its value.
+/// Builds a read of otherwise unused keys, whose values equal their names.
 fn read(from: &str, to: &str, found: &[&str], called: Time, returned: Time) -> Op {
     let (from, to) = (from.to_owned().into(), to.to_owned().into());
     let kvs = found.iter().map(|key| kv(key, key)).collect();
@@ -194,7 +194,7 @@ fn valid_histories_have_an_order_and_bent_ones_have_none() {
     assert!(LIES.iter().all(|(name, _)| bent.get(name).is_some_and(|times| *times >= 100)), "{bent:#?}");
 }
 
-/// Windows that begin in the middle of things, with requests across their edges, and writes that nobody answered long ago.
+/// Covers requests that cross window edges, and old writes with unknown outcome.
 #[test]
 fn long_histories_are_judged_in_windows() {
     let mut refused = 0;

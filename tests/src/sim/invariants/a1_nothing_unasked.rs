@@ -1,5 +1,5 @@
-//! A1: while authentication is on nobody is shown a key that he may not read, and nobody changes one that he may not write, by
-//! the rights behind the entry before; whatever alarms stand, and whoever changes rights meanwhile.
+//! A1: with authentication on, no user reads or writes a key without permission, as of the previous entry. This holds
+//! during alarms and permission changes.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -34,7 +34,7 @@ fn of_txn(op: &pb::ResponseOp) -> Vec<&KeyValue> {
     }
 }
 
-/// All keys are the user's by the rights behind `index`.
+/// Checks the user's access to all keys as of `index`.
 fn all<'a>(
     truth: &Truth,
     index: LogIndex,
@@ -55,7 +55,7 @@ fn decided(decided: &Decided, truth: &Truth) -> Verdict {
         return Ok(());
     };
     let user = known.caller().map_or("", |caller| &caller.user);
-    // Leases run out by themselves.
+    // Lease expiry has no caller.
     if !matches!(command, Kind::LeaseExpire(_)) {
         all(truth, before, user, Access::Write, decided.changes.iter().map(|change| &change.kv.key))?;
     }

@@ -1,5 +1,5 @@
-//! A2: the auth revision never goes back, on no member, and who shows a token from before the last change of rights is neither
-//! shown a key nor changes one.
+//! A2: the auth revision never decreases on any member. A token older than the last permission change can neither read
+//! nor write keys.
 
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_server::types::LogIndex;
@@ -30,7 +30,7 @@ impl Invariant for OldTokens {
                 let Some((known, caller)) = truth.at(index).and_then(|known| Some((known, known.caller()?))) else {
                     return Ok(());
                 };
-                // Root may end leases by an old token, as in etcd.
+                // Root may revoke leases with an old token, as in etcd.
                 let ends_lease = matches!(known.command(), Some(Kind::LeaseRevoke(_)));
                 let old = is_old(truth, LogIndex(index.0 - 1), caller.auth_revision);
                 must(!old || ends_lease || decided.changes.is_empty(), || {

@@ -1,6 +1,6 @@
-//! K1: strict serializability, anchored in revisions. Each answer is what the model says at its revision; and in real time
-//! the revision of an answer is not below the largest that was answered before its request began, above it if it made a
-//! revision itself. Serializable reads may be old, but are true at their revision.
+//! K1: strict serializability, checked by revision. Each response matches the model at its revision. That revision is
+//! at least the highest one returned before the request began, and higher if the request created it. Serializable reads
+//! may be stale, but must match their revision.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::sim::seen::{Answer, Call, Op};
 
 #[derive(Default)]
 pub(super) struct Serializable {
-    /// What had been answered when the request began.
+    /// Pending requests, with the highest revision returned before each began.
     open: BTreeMap<Op, (Call, Revision)>,
     answered: Revision,
 }

@@ -1,4 +1,4 @@
-//! K2: whatever was answered is still there when everything has calmed down, whatever lost its power meanwhile.
+//! K2: everything acknowledged is still present once the cluster settles, despite any power loss.
 
 use bytes::Bytes;
 use conclave_server::{

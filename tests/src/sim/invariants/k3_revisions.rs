@@ -1,4 +1,4 @@
-//! K3: each request that changed something makes the next revision, and nothing else moves it, forwards or back.
+//! K3: each request that changes keys increments the revision, and nothing else changes it.
 
 use conclave_server::types::Revision;
 

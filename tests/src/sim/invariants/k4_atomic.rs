@@ -1,4 +1,5 @@
-//! K4: a transaction happens whole, in one revision; its compares see the state before it, its reads what it wrote itself.
+//! K4: a transaction applies atomically, in one revision. Its comparisons see the prior state, and its reads see its
+//! own writes.
 
 use conclave_proto::conclave::raft::v1::command::Kind;
 

@@ -1,5 +1,5 @@
-//! K5: version, create and mod revision, lease and value of what is written, and what it replaced, are what the model says;
-//! so is every reply.
+//! K5: every reply matches the model, as do the version, revisions, lease, value and previous key-value of every
+//! change.
 
 use super::{Invariant, Seen, Truth, Verdict, must};
 

@@ -1,5 +1,5 @@
-//! K6: a compaction keeps the newest version at its revision and all later ones; a read below it is refused as compacted on
-//! every member alike, a read at or above it is as if nothing had been compacted.
+//! K6: compaction keeps the newest version at its revision and all later ones. Every member rejects reads below that
+//! revision; other reads are unaffected.
 
 use conclave_server::error::Error;
 

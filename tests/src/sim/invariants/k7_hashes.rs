@@ -1,4 +1,4 @@
-//! K7: members that stand at the same revision, compacted alike, have the same hash.
+//! K7: members with the same revision and compacted revision have the same hash.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! K8: no request executes twice, whoever forwarded or repeated it, and one that was refused does not execute at all.
-//! Requests are known by their id, and their effect by a value that is written once.
+//! K8: no request executes twice, even if forwarded or retried, and a rejected request never executes. Requests are
+//! identified by ID, and effects by unique values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,13 @@ use crate::sim::seen::{Call, Op};
 #[derive(Default)]
 pub(super) struct Once {
     executed: BTreeMap<(u64, u64, u64), LogIndex>,
-    /// By the value that a request writes: where it was written.
+    /// The log index that wrote each unique value.
     written: BTreeMap<Bytes, LogIndex>,
     open: BTreeMap<Op, Bytes>,
     refused: BTreeSet<Bytes>,
 }
 
-/// The part of a value by which it is known: up to the first dot.
+/// Returns a value's unique prefix, up to the first dot.
 pub(crate) fn unique_of(value: &[u8]) -> Bytes {
     let end = value.iter().position(|byte| *byte == b'.').unwrap_or(value.len());
     Bytes::copy_from_slice(&value[..end])

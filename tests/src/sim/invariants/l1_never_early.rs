@@ -1,6 +1,6 @@
-//! L1: a lease is not expired before its TTL has passed since the last renewal that was answered (or since its grant), on
-//! the clock of the leader that expired it; up to a note of what was left, on that of the leader that made the note.
-//! If the stream broke by which the holder of a session was heard of, it may end sooner.
+//! L1: a lease does not expire until its TTL has passed since its grant or last acknowledged renewal. Time up to a
+//! checkpoint is measured on the checkpointing leader's clock, and the rest on the expiring leader's. A session may end
+//! sooner if its stream broke.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ pub(super) struct NeverEarly {
     leases: BTreeMap<LeaseId, Lease>,
 }
 
-/// The newest promise, and the expiry that ended the lease, if one did.
+/// The latest grant or renewal, and the expiry, if any.
 struct Lease {
     ttl_ms: i64,
     since: Clocks,
-    /// Told since then: so much is left, from then on.
+    /// A later shortening: the remaining time and when it was requested.
     hastened: Option<(u64, Clocks)>,
-    /// By which leaders it was noted what is left of it, and when.
+    /// The leader and time of each checkpoint.
     notes: Vec<(MemberId, Clocks)>,
     expired: Option<(MemberId, LogIndex, Clocks)>,
 }
@@ -46,7 +46,7 @@ fn in_time(
     expired: &(MemberId, LogIndex, Clocks),
 ) -> Verdict {
     let (leader, index, at) = expired;
-    // The most that had gone by at each note; a leader goes on from whichever it knew.
+    // Track the maximum elapsed time at each checkpoint; a leader may resume from any of them.
     let (mut gone, mut lived) = (vec![(0, since)], 0);
     let later = notes.iter().filter(|(_, at)| since.iter().all(|(member, then)| reading(at, *member) >= *then));
     for (by, at) in later.map(|(by, at)| (*by, at)).chain([(*leader, at)]) {
@@ -64,7 +64,7 @@ impl Invariant for NeverEarly {
             Seen::Renewed(renewed) => {
                 let Some(lease) = self.leases.get_mut(&renewed.lease) else { return Ok(()) };
                 match &lease.expired {
-                    // It was expired while the renewal was under way. A grant may have come behind that.
+                    // The lease expired while the renewal was in flight. It may have been granted again since.
                     Some(expired) if reading(&expired.2, expired.0) >= reading(&renewed.called, expired.0) => {
                         in_time(renewed.lease, renewed.ttl_ms, &renewed.called, &lease.notes, expired)?;
                     }

@@ -1,4 +1,4 @@
-//! L2: the end of leases deletes all keys that hang on them, in one revision, and nothing else.
+//! L2: ending leases deletes exactly their attached keys, in one revision.
 
 use std::collections::BTreeSet;
 

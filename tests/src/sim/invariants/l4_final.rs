@@ -1,4 +1,4 @@
-//! L4: the end of a lease is final: whoever asks for more time afterwards is not given any, unless the id was granted again.
+//! L4: an ended lease cannot be renewed, unless its ID is granted again.
 
 use std::collections::BTreeMap;
 

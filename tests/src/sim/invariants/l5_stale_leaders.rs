@@ -1,4 +1,4 @@
-//! L5: what a leader found out by its clock (that a lease ran out, or what is left of one) does nothing in another term.
+//! L5: a leader's clock-based decisions (lease expiries and checkpoints) have no effect in another term.
 
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_server::state::Reply;

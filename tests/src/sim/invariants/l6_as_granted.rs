@@ -1,4 +1,4 @@
-//! L6: nobody is told that more is left of a lease than was granted.
+//! L6: a reported remaining TTL never exceeds the granted TTL.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ impl Invariant for AsGranted {
         match seen {
             Seen::Decided(decided) => {
                 if let Ok(Reply::LeaseGrant(grant)) = &decided.reply {
-                    // An id may be granted again; what is told of the grant before may still be on its way.
+                    // IDs are reused, and a response about the previous grant may still be in flight.
                     let most = self.0.entry(LeaseId(grant.id)).or_default();
                     *most = (*most).max(grant.ttl * 1_000);
                 }

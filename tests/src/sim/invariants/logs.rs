@@ -1,4 +1,4 @@
-//! The log of each member as raft has it there, pieced together from what was handed to its disk.
+//! Reconstructs each member's Raft log from the entries sent to its disk.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use conclave_server::types::{LogIndex, MemberId, Term};
 
 use super::super::seen::{Seen, Slot};
 
-/// One member's log. `base` is in front of its first entry.
+/// One member's log. `base` precedes its first entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
     pub(super) base: (LogIndex, Term),
@@ -39,7 +39,7 @@ impl View {
 pub(super) struct Logs(BTreeMap<MemberId, View>);
 
 impl Logs {
-    /// To be called behind whoever compares what comes with what was there.
+    /// Updates the logs. Call after any check that needs their previous state.
     pub(super) fn follow(&mut self, seen: &Seen) {
         match seen {
             Seen::Started(started) => {

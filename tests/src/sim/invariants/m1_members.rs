@@ -1,5 +1,5 @@
-//! M1: who asks for the members is told who they are, no older than what anybody was told before he asked; an id that left
-//! never comes back; and under one id runs one data folder, for ever.
+//! M1: member lists are correct and linearizable, a removed ID never returns, and each ID is only ever used by one data
+//! directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,9 @@ use crate::sim::seen::{Answer, Call, Op};
 
 #[derive(Default)]
 pub(super) struct Members {
-    /// The newest entry that somebody was told of.
+    /// The highest index in any response.
     told: LogIndex,
-    /// What had been told when the request began.
+    /// The value of `told` when each pending request began.
     open: BTreeMap<Op, LogIndex>,
     removed: BTreeSet<MemberId>,
     folders: BTreeMap<MemberId, u64>,

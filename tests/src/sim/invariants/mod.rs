@@ -1,18 +1,19 @@
-//! What must be so, one invariant a file. Each judges what was [`Seen`], in the order in which it happened, against the
-//! truth so far, and knows nothing of the simulator: the same files judge what is recorded of real processes.
+//! The invariants, one per file. Each checks observations ([`Seen`]) in order against the committed history. They do
+//! not depend on the simulator, so they also check recordings of real processes.
 //!
-//! | | |
-//! |---|---|
-//! | raft | one leader a term, leaders only append, logs match, leaders are complete, members apply alike, votes last, quorums meet, terms commit themselves, what is answered is on a quorum's disks, the applied index is true, whoever recovers does not vote, the cluster gets on, candidates know the membership |
-//! | key space | strict serializability, durability, revisions, transactions, fields, compaction, hashes, once, served state never goes back |
-//! | watch | ordered, unique, reliable, atomic, resumable, bookmarkable, as asked, not early, told of compactions, complete, never back, true |
-//! | lease | never early, whole, never late, final, of its own leader, as granted |
-//! | lock | one holder with rising tokens, fenced, alive at its turn, observed in order |
-//! | users | nothing without a right, nothing by an old token |
-//! | cluster | members, states that are sent, levels |
+//! - Raft: one leader per term, append-only leaders, log matching, leader completeness, state machine safety, durable
+//!   votes, overlapping quorums, own-term commits, quorum durability, a correct applied index, no votes during
+//!   recovery, liveness, and current membership for candidates.
+//! - Keys: strict serializability, durability, revisions, transactions, fields, compaction, hashes, at-most-once
+//!   execution, and monotonic reads.
+//! - Watches: ordered, unique, reliable, atomic, resumable, bookmarkable, filtered, never early, notified of
+//!   compaction, complete, monotonic, and accurate.
+//! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
+//! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
+//! - Users: no access without permission or with an old token.
+//! - Cluster: membership, snapshots and feature levels.
 //!
-//! The invariants are tested as well: `tests.rs` tells each of them histories that were bent, which it must refuse, and
-//! histories as they were, which it must accept.
+//! `tests.rs` checks that the invariants accept real histories and reject mutated ones.
 
 mod r01_one_leader;
 mod r02_append_only;
@@ -78,17 +79,17 @@ use super::{
     truth::Truth,
 };
 
-/// What is wrong, in words; empty words are no violation.
+/// The result of a check. An error describes the violation.
 pub type Verdict = Result<(), String>;
 
-/// Something that must be so, and remembers what it needs to tell.
+/// A stateful check over a sequence of observations.
 pub trait Invariant {
     /// # Errors
-    /// What is not as it must be.
+    /// Describes the violation.
     fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict;
 }
 
-/// All invariants, and the truth that they share.
+/// The checker: all invariants and their shared committed history.
 pub struct Judge {
     truth: Truth,
     all: Vec<(&'static str, Box<dyn Invariant>)>,
@@ -106,13 +107,13 @@ impl Judge {
         Self { truth: Truth::new(), all: all() }
     }
 
-    /// For who cannot say what the members' clocks showed when an entry was decided.
+    /// Omits L1, for histories without the members' clock readings.
     #[must_use]
     pub fn without_clocks() -> Self {
         Self { truth: Truth::new(), all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect() }
     }
 
-    /// Of these alone.
+    /// Creates a checker with only the named invariant.
     #[cfg(test)]
     fn of(family: &str) -> Self {
         let all: Vec<_> = all().into_iter().filter(|(name, _)| name.starts_with(family)).collect();
@@ -193,7 +194,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
     ]
 }
 
-/// Refuses with words, unless it is so.
+/// Returns the error from `why` unless `so` is true.
 fn must(so: bool, why: impl FnOnce() -> String) -> Verdict {
     if so { Ok(()) } else { Err(why()) }
 }

@@ -21,7 +21,7 @@ impl Invariant for AppendOnly {
                 if let (Some(term), Some(first), Some(log)) =
                     (self.leads.get(member), slots.first(), self.logs.look(*member))
                 {
-                    // Entries of an earlier term were taken as a follower, in the step in which it was elected.
+                    // Entries of an earlier term were accepted as a follower, in the step of its election.
                     let own = first.term == *term;
                     must(!own || first.index > log.last(), || {
                         format!("m{member} leads term {term} and replaces entry {} of its log", first.index)

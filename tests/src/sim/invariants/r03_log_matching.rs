@@ -1,5 +1,5 @@
-//! R3: if two logs hold an entry with the same index and term, they are identical up to it (Raft paper, figure 3). By
-//! induction: such an entry has the same data everywhere, and the entry in front of it the same term.
+//! R3: logs with an entry of the same index and term are identical up to it (Raft paper, figure 3). Checked by
+//! induction: the entry has the same data and preceding term everywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +19,15 @@ pub(super) struct LogMatching {
 
 struct Known {
     digest: u32,
-    /// The term in front.
+    /// The preceding entry's term.
     before: Term,
-    /// Whose log has it. What a process had in memory only dies with it: a sole voter leads before its vote is synced,
-    /// and may lead the same term again.
+    /// The members whose logs have the entry. Unsynced entries are lost in a crash: a sole voter leads before its vote
+    /// is synced, and may lead the same term again.
     holders: BTreeSet<MemberId>,
 }
 
 impl LogMatching {
-    /// What the member had and its disk has not.
+    /// Forgets the entries that a restarted member lost.
     fn forget(&mut self, started: &Started) {
         let has = |index: LogIndex, term| {
             let place = index.0.checked_sub(started.base.0.0 + 1).and_then(|place| usize::try_from(place).ok());
@@ -73,7 +73,7 @@ impl Invariant for LogMatching {
                 })?;
                 self.check(*member, log.term(LogIndex(first.index.0 - 1)), slots)?;
             }
-            // What the log is matched by must say where the entries go: raft-rs once sent entries under a later index.
+            // Entries must directly follow the message's index. This guards against a known raft-rs bug.
             Seen::Sent(message) if message.kind == MessageKind::Append => {
                 let follow = (message.index.0 + 1..).zip(&message.entries).all(|(due, entry)| entry.index.0 == due);
                 must(follow, || {

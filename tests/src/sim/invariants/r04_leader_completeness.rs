@@ -21,7 +21,7 @@ impl Invariant for Completeness {
         }
         let log = self.logs.of(*member);
         let mut index = log.base.0.next();
-        // What was cut away in front was applied, and R5 sees to it.
+        // Truncated entries were applied, so R5 covers them.
         while index <= truth.applied() {
             let decided = truth.at(index).expect("up to the last").slot;
             must(decided.term > standing.term || log.at(index) == Some(&decided), || {

@@ -1,4 +1,4 @@
-//! R5: state machine safety. At each index every member applies the same entry, with the same outcome, in every life.
+//! R5: state machine safety. At each index, every member applies the same entry with the same outcome, across restarts.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl Invariant for SameState {
                     )
                 })?;
                 let known = *self.outcomes.entry(slot.index).or_insert(*outcome);
-                // Changes are gathered where somebody watches. The oracle always does, and is the first to tell.
+                // Only members with watchers collect changes. The oracle always does, and reports first.
                 let told = outcome.changes.is_none() || known.changes == outcome.changes;
                 must(told && known.rest == outcome.rest, || {
                     format!("entry {} had another outcome on m{member}", slot.index)

@@ -1,5 +1,5 @@
-//! R6: term and vote never go back across a restart, and a member votes once in a term. The same for what a member said
-//! that it holds: within a term its log only grows, so what it acknowledged is there when it starts again.
+//! R6: term and vote never regress across a restart, and a member votes once per term. Within a term, acknowledged
+//! entries also survive a restart.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use super::{Invariant, Seen, Truth, Verdict, must};
 #[derive(Default)]
 pub(super) struct VotesLast {
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    /// The newest term of a promise.
+    /// The highest term of a vote or acknowledgement.
     terms: BTreeMap<MemberId, Term>,
-    /// Of the newest term: how far entries were acknowledged.
+    /// The highest acknowledged index in the latest term.
     acknowledged: BTreeMap<MemberId, (Term, LogIndex)>,
 }
 

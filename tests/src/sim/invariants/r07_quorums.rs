@@ -1,6 +1,6 @@
-//! R7: the quorums of two configurations that follow each other share a member, and one change is under way at a time
-//! (Raft dissertation, 4.1 and 4.3). What is stored as raft's configuration is what the changes make of it; a change is
-//! made when the one before it is decided, and when its leader knows that an entry of its own term is committed.
+//! R7: quorums of consecutive configurations overlap, and one change is in flight at a time (Raft dissertation, 4.1 and
+//! 4.3). The stored configuration matches the changes. A leader proposes a change only after the previous one and an
+//! entry of its own term are committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,14 @@ use crate::sim::seen::Slot;
 pub(super) struct Quorums {
     logs: Logs,
     standing: BTreeMap<MemberId, Standing>,
-    /// Changes that are in somebody's log.
+    /// Changes that appeared in any log.
     made: BTreeSet<(LogIndex, Term)>,
-    /// Made by a leader that has still to show that an entry of its term is committed: it says so within the step.
+    /// Changes whose leader must still report an own-term commit, within the same step.
     unproven: BTreeMap<MemberId, Slot>,
 }
 
 impl Quorums {
-    /// A change that nobody's log had before.
+    /// Checks a change on its first appearance in any log.
     fn is_made(&mut self, member: MemberId, slot: Slot, truth: &Truth) -> Verdict {
         let log = self.logs.of(member);
         let earlier = log.slots.iter().rev().find(|other| other.change && other.index < slot.index);

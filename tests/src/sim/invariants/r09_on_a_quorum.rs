@@ -1,5 +1,5 @@
-//! R9: what was applied anywhere, and so whatever was answered, is synced on a quorum: if the power failed everywhere at
-//! this moment, a quorum's disks would hold it.
+//! R9: every applied entry, and so every acknowledged write, is synced on a quorum and would survive a cluster-wide
+//! power loss.
 
 use super::{Invariant, Seen, Truth, Verdict, must};
 

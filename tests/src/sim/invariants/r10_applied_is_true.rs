@@ -1,5 +1,4 @@
-//! R10: the applied index on disk and the effects on disk are of one moment: a store that says that it applied up to an
-//! index holds exactly what the entries up to there do.
+//! R10: a store contains exactly the effects of the entries up to its persisted applied index.
 
 use bytes::Bytes;
 use conclave_server::{mvcc::KeyRange, types::LogIndex};

@@ -1,4 +1,5 @@
-//! R11: a member whose log lost what was synced neither votes nor acknowledges: it does not know any more what it promised.
+//! R11: a member that lost synced log data neither votes nor acknowledges until it recovers, because it may have lost
+//! acknowledged entries.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! S1: a state that another member sent is the state behind its entry as a whole: the keys, the leases, who belongs to the
-//! cluster and who votes, what was agreed upon, and the alarms. The same for what a start finds in its store.
+//! S1: a snapshot holds the complete state as of its index: keys, leases, members, voters, agreed versions and alarms.
+//! The same holds for the store at start-up.
 
 use conclave_server::types::{LogIndex, MemberId};
 
@@ -7,7 +7,7 @@ use super::{Invariant, Seen, Truth, Verdict, must};
 
 #[derive(Default)]
 pub(super) struct Archives {
-    /// Somebody put in a state as of this entry, and its contents are to be seen next.
+    /// A snapshot that was just installed. Its contents are observed next.
     installed: Option<(MemberId, LogIndex)>,
 }
 

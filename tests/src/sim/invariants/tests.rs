@@ -1,5 +1,4 @@
-//! The judge is judged: histories as they were are accepted, and each way of bending one is refused by the invariant that is
-//! there for it, and by that one alone.
+//! Tests the invariants: real histories must pass, and each mutation must fail its invariant when that runs alone.
 
 mod users;
 mod watches;
@@ -28,10 +27,10 @@ use crate::sim::{
 };
 
 type History = Vec<Seen>;
-/// Bends a history. None: it has nothing that can be bent so.
+/// Mutates a history, or returns `None` if the mutation does not apply.
 type Bend = fn(History) -> Option<History>;
 
-/// Of three members, and of some that come and go.
+/// Records three-member runs, some with membership changes.
 fn histories() -> Vec<History> {
     let busy = |seed| {
         let options = World::new(seed, Some(3), false).options();
@@ -40,12 +39,12 @@ fn histories() -> Vec<History> {
     (1..=6).map(|seed| World::of(seed, busy(seed), false).record(30_000)).collect()
 }
 
-/// Changes the last thing that `bend` can be done to.
+/// Mutates the last observation that `bend` applies to.
 fn at_last(mut history: History, bend: impl Fn(&mut Seen) -> bool) -> Option<History> {
     history.iter_mut().rev().any(bend).then_some(history)
 }
 
-/// Puts something behind all that happened.
+/// Appends observations.
 fn and_then(mut history: History, more: impl IntoIterator<Item = Seen>) -> Option<History> {
     history.extend(more);
     Some(history)
@@ -67,7 +66,7 @@ fn truth(history: &History) -> Truth {
     truth
 }
 
-/// The standing of a leader, and what was said of its log.
+/// Returns the last leader and its Raft status.
 fn leader(history: &History) -> Option<(MemberId, Standing)> {
     last(history, |seen| match seen {
         Seen::Standing(member, standing) if standing.leading => Some((*member, *standing)),
@@ -403,7 +402,7 @@ const KEYS: &[(&str, &str, Bend)] = &[
     }),
 ];
 
-/// The last entry of raft's kind, and where it was first logged.
+/// Returns the last logged configuration change, with its position and member.
 fn a_change(history: &History) -> Option<(usize, MemberId, Slot)> {
     history.iter().enumerate().rev().find_map(|(place, seen)| match seen {
         Seen::Logged(member, slots) => slots.iter().find(|slot| slot.change).map(|slot| (place, *member, *slot)),
@@ -567,7 +566,7 @@ fn is_version(decided: &Decided) -> bool {
     matches!(kind, Some(Kind::MemberVersion(_))) && decided.reply.is_ok()
 }
 
-/// A lease that ended and was not granted again, with all clocks of then.
+/// Returns a lease that ended and was not granted again, with the clock readings at its end.
 fn an_end(history: &History) -> Option<(LeaseId, Vec<(MemberId, u64)>)> {
     let held: Vec<_> = truth(history).last()?.leases.iter().map(|(id, _)| *id).collect();
     last(history, |seen| match seen {

@@ -1,4 +1,4 @@
-//! V1: the level that was agreed upon never falls, and no voter that said what it understands understands less.
+//! V1: the agreed feature level never falls, and never rises above a voter's reported level.
 
 use std::collections::BTreeMap;
 

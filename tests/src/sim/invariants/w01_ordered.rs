@@ -1,4 +1,4 @@
-//! W1: a watcher is told changes in the order of their revisions.
+//! W1: a watcher receives changes in revision order.
 
 use std::collections::BTreeMap;
 

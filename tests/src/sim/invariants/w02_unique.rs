@@ -1,4 +1,4 @@
-//! W2: a watcher is told each change once.
+//! W2: a watcher receives each change once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

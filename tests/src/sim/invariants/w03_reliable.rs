@@ -1,4 +1,4 @@
-//! W3: a watcher is told of every change that it asked for from its start on, with nothing left out in between.
+//! W3: a watcher receives every matching change from its start revision, without gaps.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(super) struct Reliable(BTreeMap<WatcherId, Owed>);
 
 struct Owed {
     wish: Wish,
-    /// The first revision that it was not told of; 0 before the first answer.
+    /// The first undelivered revision; 0 before the first response.
     next: Revision,
 }
 
@@ -39,7 +39,7 @@ impl Invariant for Reliable {
     fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
         let Seen::Watch(watcher, watch) = seen else { return Ok(()) };
         if let Watch::Opened { wish, start } = watch {
-            // Who asks for less than is owed to him wants no more.
+            // Reopening at a later revision waives the earlier events.
             let next = self.0.get(watcher).map_or(*start, |owed| owed.next.max(*start));
             self.0.insert(*watcher, Owed { wish: wish.clone(), next });
             return Ok(());

@@ -1,4 +1,4 @@
-//! W4: a revision is never split: what one response leaves out of a revision no later one brings.
+//! W4: a revision is never split across responses.
 
 use std::collections::BTreeMap;
 

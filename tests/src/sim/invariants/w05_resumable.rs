@@ -1,4 +1,4 @@
-//! W5: a watcher that opens again where it stood, on any member, is told what comes next there: nothing from before.
+//! W5: a watcher that resumes on any member receives nothing before its resume revision.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! W6: after progress at a revision nothing at or below it comes, and all that was owed up to there has come.
+//! W6: a progress notification follows all events up to its revision, and none of them arrives later.
 
 use std::collections::BTreeMap;
 

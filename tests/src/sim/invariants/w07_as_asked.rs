@@ -1,5 +1,5 @@
-//! W7: a watcher is told what it asked for: no kind of change that it did not want, what a change replaced if it asked for that
-//! and else nothing, and that a key is new exactly if it was not there before.
+//! W7: events respect the watcher's filters, include the previous value only if requested, and mark a key as new
+//! exactly when it is.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn judge(event: &Event, wish: &Wish, truth: &Truth) -> Verdict {
     must(!put || (kv.create_revision == kv.mod_revision) == replaced.is_none(), || {
         format!("told that {:?} was made at {} when it became another at {at}", kv.key, kv.create_revision)
     })?;
-    // What a change replaced may be gone when the compaction stands at the change itself.
+    // The previous value may be gone if the change's own revision is compacted.
     let gone = event.prev_kv.is_none() && at <= truth.position().compacted;
     let owed = replaced.filter(|_| wish.prev_kv && !gone);
     must(event.prev_kv.as_ref() == owed, || format!("told that {at} replaced {:?}, not {owed:?}", event.prev_kv))

@@ -1,5 +1,4 @@
-//! W8: who watches from a revision on that is yet to come is told nothing before it: neither events nor progress (etcd's issue
-//! 20221).
+//! W8: a watcher with a future start revision receives no earlier events or progress (etcd issue 20221).
 
 use std::collections::BTreeMap;
 

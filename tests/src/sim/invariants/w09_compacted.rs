@@ -1,5 +1,5 @@
-//! W9: a watcher that needs what is compacted is told so, with the revision of a compaction that was made, and that is its end:
-//! nothing comes behind it (etcd's issues 18089 and 19179). That it is told at all, W10 sees to.
+//! W9: a watcher that needs compacted history gets a valid compacted revision, and nothing after it (etcd issues 18089
+//! and 19179). W10 checks that the notification arrives.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(super) struct Compacted(BTreeMap<WatcherId, Place>);
 
 #[derive(Default)]
 struct Place {
-    /// What it needs; 0 before the first answer, if it asked for nothing that was.
+    /// The next revision needed; 0 before the first response if no start was given.
     next: Revision,
     ended: bool,
 }

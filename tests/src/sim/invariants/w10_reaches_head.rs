@@ -1,5 +1,5 @@
-//! W10: when all is healed, every watcher has been told everything that it asked for, up to the last revision, or that it is
-//! compacted (etcd's issue 17529). How long that may take, `heal` says.
+//! W10: after healing, every watcher has received all matching events or a compaction notice (etcd issue 17529). `heal`
+//! sets the deadline.
 
 use std::collections::BTreeMap;
 

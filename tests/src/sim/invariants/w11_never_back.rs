@@ -1,5 +1,4 @@
-//! W11: on one stream the member's revision never goes back, also when it puts in the state of another member meanwhile (etcd's
-//! issue 15271).
+//! W11: header revisions on a stream never decrease, even across a snapshot install (etcd issue 15271).
 
 use std::collections::BTreeMap;
 

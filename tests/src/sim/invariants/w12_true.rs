@@ -1,4 +1,4 @@
-//! W12: each event is a change that was committed, as it was: the key, the value, all fields, and whether it is a delete.
+//! W12: each event matches a committed change in its type and all fields.
 
 use conclave_proto::mvccpb::event::EventType;
 use conclave_server::mvcc::Kind;

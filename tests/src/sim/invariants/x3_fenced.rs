@@ -1,4 +1,4 @@
-//! X3: what holders write by their tokens is never taken back to an earlier one, whoever was asleep meanwhile.
+//! X3: the tokens of fenced writes never decrease, even if a holder was paused.
 
 use conclave_proto::{
     conclave::raft::v1::{self as entry, command::Kind},

@@ -1,5 +1,5 @@
-//! X4, X5: who is told that it has the lock has it at the revision that it is told: its key stands there, on a lease that lives, and
-//! nobody came before who did not give it back.
+//! X4, X5: at the revision of a lock grant, the holder's key exists on a live lease, and all earlier waiters have
+//! released the lock.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::sim::holders;
 
 #[derive(Default)]
 pub(super) struct Alive {
-    /// By token.
+    /// Released tokens.
     released: BTreeSet<i64>,
 }
 

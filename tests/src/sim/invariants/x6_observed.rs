@@ -1,4 +1,4 @@
-//! X6: who observes the line of the lock sees its holders come in their order, whichever member tells it.
+//! X6: a watcher of the wait queue sees holders in order, on any member.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use crate::sim::{
 #[derive(Default)]
 pub(super) struct Observed(BTreeMap<WatcherId, Line>);
 
-/// What an observer knows of the line.
+/// An observer's view of the wait queue.
 #[derive(Default)]
 struct Line {
-    /// When each place was taken.
+    /// The create revision of each waiter key.
     places: BTreeMap<Bytes, i64>,
     last: i64,
 }
@@ -43,7 +43,7 @@ impl Invariant for Observed {
                     line.last = *first;
                 }
             }
-            // It reads the line anew, and knows only who comes from there on.
+            // After a compaction, track only the waiters that join later.
             Seen::Watch(watcher, Watch::Compacted { .. }) => {
                 if let Some(line) = self.0.get_mut(watcher) {
                     line.places.clear();

@@ -1,5 +1,5 @@
-//! X1, X2: of two holders of a lock the later one has the higher token, and nobody believes to have it while somebody else does. A
-//! holder believes it as long as it was promised, by its own clock.
+//! X1, X2: later holders have higher tokens, and no two clients believe that they hold the lock at once. A client's
+//! belief lasts until its session's safe deadline, on its own clock.
 
 use conclave_server::types::Revision;
 

@@ -1,14 +1,13 @@
-//! What tenants believe and were told, against what the log says.
+//! Checks the recipe clients' beliefs and results against the log.
 //!
-//! | | |
-//! |---|---|
-//! | T1 | no two believe at once to have a job or a shard, and no two were ever given it under one token |
-//! | T2 | what is written under a shard's fence never comes from an earlier owner |
-//! | T3 | a job that was put is done, its result is written once, and a queue is never too long |
-//! | T4 | a partition's records are handled in order and without a gap; the offset never goes back, nor beyond what was handled |
-//! | T5 | a transaction is committed at all participants or at none, as its caller was told |
-//! | T6 | no time of a schedule is told twice |
-//! | T7 | each attempt of an STM sees the same sum |
+//! - T1: no two clients believe that they own a job or shard at once, and it is never granted twice with one token.
+//! - T2: a shard's fenced writes never come from an earlier owner.
+//! - T3: every enqueued job completes, its result is written once, and a queue never exceeds its limit.
+//! - T4: a partition's records are handled in order without gaps. The offset never decreases or passes the handled
+//!   records.
+//! - T5: a transaction commits at all participants or none, as reported to its caller.
+//! - T6: no scheduled time is delivered twice.
+//! - T7: every STM attempt sees the same sum.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,11 +29,11 @@ pub(super) trait Held: Send + Sync {
 
 #[derive(Default)]
 pub(super) struct Books {
-    /// Whether new work is made.
+    /// Whether clients still generate work.
     pub(super) is_busy: bool,
     pub(super) counts: Counts,
     pub(super) changes: Vec<(i64, Bytes)>,
-    /// Without [`KEYS`].
+    /// The current keys, without the [`KEYS`] prefix.
     store: BTreeMap<String, Bytes>,
     tokens: BTreeSet<(String, i64)>,
     holders: Vec<(String, Weak<dyn Held>)>,

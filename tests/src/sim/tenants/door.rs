@@ -1,4 +1,4 @@
-//! What a tenant has in the place of a client and a session. Nothing wakes anybody: all are polled in each turn.
+//! A simulated client and session for recipes. There are no wakers: every future is polled at each step.
 
 use std::{
     collections::BTreeMap,
@@ -17,13 +17,13 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{books::Books, locked};
 
-/// Shorter than the cluster's own: what was given up may still be done.
+/// Shorter than the server's timeout, so an abandoned request may still execute.
 const DEADLINE_MS: u64 = 1_500;
 
 #[derive(Clone)]
 pub(super) struct Door {
     session: i64,
-    /// How far its clocks are from others'.
+    /// This client's clock offset.
     ahead_ms: u64,
     rng: Arc<Mutex<ChaCha8Rng>>,
     wire: Arc<Mutex<Wire>>,
@@ -71,7 +71,7 @@ impl Door {
         locked(&self.wire).answers.entry(call).or_insert(answer);
     }
 
-    /// What the client does in tasks of its own. Never comes back.
+    /// Sends release requests, like the real client's background tasks. Never returns.
     pub(super) async fn give_back_all(&self) {
         loop {
             let request = until(|| locked(&self.wire).given_back.pop()).await;
@@ -141,7 +141,7 @@ impl Lease for Door {
         until(|| (self.state() != State::Alive).then_some(()))
     }
 
-    /// It learns so only from what it is refused.
+    /// Never completes: the client learns of expiry only from rejections.
     fn ended(&self) -> BoxFuture<'_, ()> {
         Box::pin(pending())
     }

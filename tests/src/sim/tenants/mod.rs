@@ -1,7 +1,9 @@
-//! Services that use the client library's recipes, as they ship: queue, topic, assigner, two-phase commit, STM, scheduler.
+//! Simulated services that run the client library's production recipes: queue, topic, assigner, two-phase commit, STM
+//! and scheduler.
 //!
-//! Each lives on the session of a [holder](super::holders). It is paused for seconds, loses answers, and has a time of day of its own; when
-//! the session is given up it dies on the spot, or goes on for a while as one that was cut off. What must hold is in [`books`].
+//! Each uses the session of a [holder](super::holders). It suffers long pauses, lost responses and clock skew. When its
+//! session is abandoned, it either dies at once or runs on for a while as if partitioned. The invariants are in
+//! [`books`].
 
 mod books;
 mod door;
@@ -28,9 +30,9 @@ use super::{
     world::World,
 };
 
-/// All their keys begin so.
+/// Key prefix of all recipes.
 pub(super) const KEYS: &str = "t/";
-/// New work is made for so long: all that is done leaves keys, and the judges walk them.
+/// How long new work is generated. Limited, because it leaves keys that the checkers scan.
 const BUSY_MS: u64 = 60_000;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -46,7 +48,7 @@ struct Tenant {
 
 #[derive(Default)]
 pub(super) struct Tenants {
-    /// By their sessions.
+    /// Tenants by session ID.
     all: BTreeMap<i64, Tenant>,
     books: Arc<Mutex<Books>>,
 }
@@ -69,7 +71,7 @@ impl Tenants {
 }
 
 impl World {
-    /// Each goes on as far as it can.
+    /// Polls every tenant that is not paused.
     pub(super) fn tenants(&mut self) {
         let (now_ms, later) = (self.true_ms(), self.rng.random_range(1_000..20_000));
         self.schedule.after(later, Task::Tenants);
@@ -102,7 +104,8 @@ impl World {
         locked(&self.tenants.books).judge_holders();
     }
 
-    /// What it asked in its last turn is sent only now: it may have been paused between.
+    /// Sends the previous step's requests, then polls the tenant. The delay lets a pause fall between deciding and
+    /// sending.
     fn tenant(&mut self, session: i64) {
         let (door, serving) = (self.tenants.all[&session].door.clone(), self.serving());
         for (call, request) in door.requests() {
@@ -124,7 +127,7 @@ impl World {
         }
     }
 
-    /// None: nobody knows.
+    /// Delivers a response. `None` means an unknown outcome.
     pub(super) fn tenant_answered(&self, session: i64, call: u64, answer: Option<&Answer>) {
         let Some(tenant) = self.tenants.all.get(&session) else { return };
         let answer = match answer {
@@ -136,7 +139,7 @@ impl World {
         tenant.door.answer(call, answer);
     }
 
-    /// When all has come to rest.
+    /// Runs the final checks after the cluster has settled.
     pub(super) fn close_books(&mut self) {
         let books = locked(&self.tenants.books);
         books.judge_end();

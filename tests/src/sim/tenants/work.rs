@@ -1,4 +1,4 @@
-//! What each tenant does, all at once. It is careless: it writes whether or not it is still protected.
+//! Each tenant's concurrent workloads. They deliberately write even when no longer protected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ impl Held for Shard {
     }
 }
 
-/// Comes back when it wants another session: it could not join.
+/// Runs all workloads. Returns if a join fails and a new session is needed.
 pub(super) async fn all(door: Door) {
     let door = &door;
     let each = async {
@@ -47,7 +47,7 @@ async fn dawdle(door: &Door, up_to_ms: u64) {
     door.pause(1 + door.random() % up_to_ms).await;
 }
 
-/// Until it is done.
+/// Retries until the attempt succeeds.
 async fn insist<T>(door: &Door, mut attempt: impl AsyncFnMut() -> Result<T, Error>) -> T {
     loop {
         match attempt().await {
@@ -66,7 +66,7 @@ async fn for_ever(door: &Door, mut turn: impl AsyncFnMut() -> Result<(), Error>)
     }
 }
 
-/// New work, each piece with a number of its own.
+/// Generates work items, each with its own number.
 async fn make(door: &Door, mut piece: impl AsyncFnMut(u64) -> Result<(), Error>) -> Result<(), Error> {
     while door.books().is_busy {
         let number = door.random();
@@ -149,7 +149,7 @@ async fn shards(door: &Door) -> Result<(), Error> {
     for_ever(door, turn).await
 }
 
-/// It is slow, and loses answers.
+/// A slow participant that loses responses.
 struct Bank(Door, usize);
 
 impl Bank {

@@ -1,4 +1,4 @@
-//! What no user may be shown or do.
+//! History mutations that violate the authorization invariants.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1 as entry;
@@ -44,7 +44,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
     }),
 ];
 
-/// What came behind it stays out: to the truth the bent entry changes nothing.
+/// Mutates the last put's caller. Drops the later history, because the model now rejects that put.
 fn at_last_write_of_a_user(mut history: History, bend: impl Fn(&mut entry::Caller)) -> Option<History> {
     let rights = truth(&history).rights();
     rights.enabled.then_some(())?;

@@ -1,4 +1,4 @@
-//! What no watcher may be told.
+//! History mutations that violate the watch invariants.
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, event::EventType};
