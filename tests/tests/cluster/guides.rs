@@ -32,7 +32,7 @@ impl Transcript {
             let (continued, mut output): (Vec<_>, Vec<_>) = rest.lines().partition(|line| line.starts_with("> "));
             let command = continued.iter().fold(first.to_owned(), |command, line| command + "\n" + &line[2..]);
             match output.pop_if(|line| *line == "^C") {
-                Some(_) => writeln!(self.script, "head -n {} < <(exec {command}); kill $!", output.len())?,
+                Some(_) => writeln!(self.script, "exec 3< <(exec {command}); head -n {} <&3; kill $!", output.len())?,
                 None => writeln!(self.script, "{command}")?,
             }
             self.output.extend(output.iter().flat_map(|line| [*line, "\n"]));
