@@ -8,7 +8,7 @@ use crate::{
     engine::MemoryEngine,
     lease,
     mvcc::{self, Query},
-    state::{query, range_reply, read_txn, work::Limits},
+    state::{State, query, range_reply, read_txn, work::Limits},
     types::{LeaseId, Revision},
 };
 
@@ -23,6 +23,8 @@ fn assert_linear(read: impl Fn(&World, usize, Revision) -> usize) {
         }
         let past = world.view().position.revision;
         world.run("put k00000 w lease=1");
+        // Start with empty caches, which would otherwise serve all gets of the smallest size.
+        world.state = State::open_with(engine.clone().into(), Limits::default());
         let before = engine.bytes_read();
         assert_eq!(read(&world, size, past), size);
         engine.bytes_read() - before
