@@ -437,7 +437,7 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
     ("R7", "another configuration is stored than the change makes", |history| {
         at_last_decided(history, |decided| {
             let of_raft = decided.config.is_some();
-            decided.config = decided.config.as_ref().map(|_| voters(&[1, 2, 3, 4, 5, 6, 7]));
+            decided.config = decided.config.as_ref().map(|_| voters(&[99]));
             of_raft
         })
     }),
