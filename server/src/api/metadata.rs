@@ -50,16 +50,32 @@ pub(super) struct Metadata {
 
 impl Metadata {
     pub(super) fn read(headers: &HeaderMap) -> Result<Self, Status> {
-        if let Some(version) = headers.get("client-api-version")
+        // One pass over a call's few headers is cheaper than parsing and hashing each name to look it up.
+        let [mut version, mut leader, mut cleanup, mut key_bin, mut key, mut token, mut authorization] =
+            [None::<&HeaderValue>; 7];
+        for (name, value) in headers {
+            let first = match name.as_str() {
+                "client-api-version" => &mut version,
+                "hasleader" => &mut leader,
+                "conclave-lock-cleanup" => &mut cleanup,
+                "conclave-idempotency-key-bin" => &mut key_bin,
+                "conclave-idempotency-key" => &mut key,
+                "token" => &mut token,
+                "authorization" => &mut authorization,
+                _ => continue,
+            };
+            first.get_or_insert(value);
+        }
+        if let Some(version) = version
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Error::InvalidClientAPIVersion.into());
         }
         Ok(Self {
-            require_leader: headers.get("hasleader").is_some_and(|value| value.as_bytes() == b"true"),
-            client_cleans_up: headers.get("conclave-lock-cleanup").is_some_and(|value| value.as_bytes() == b"client"),
-            idempotency: idempotency(headers)?,
-            token: headers.get("token").or_else(|| headers.get("authorization")).cloned().map(|mut token| {
+            require_leader: leader.is_some_and(|value| value.as_bytes() == b"true"),
+            client_cleans_up: cleanup.is_some_and(|value| value.as_bytes() == b"client"),
+            idempotency: idempotency(key_bin, key)?,
+            token: token.or(authorization).cloned().map(|mut token| {
                 // Hides the token from `Debug` output.
                 token.set_sensitive(true);
                 token
@@ -78,13 +94,13 @@ impl Metadata {
     }
 }
 
-fn idempotency(headers: &HeaderMap) -> Result<Bytes, Status> {
-    let key = if let Some(value) = headers.get("conclave-idempotency-key-bin") {
+fn idempotency(binary: Option<&HeaderValue>, text: Option<&HeaderValue>) -> Result<Bytes, Status> {
+    let key = if let Some(value) = binary {
         Bytes::from(
             base64(value.as_bytes())
                 .ok_or(Status::new(Code::InvalidArgument, "conclave: conclave-idempotency-key-bin is not base64"))?,
         )
-    } else if let Some(value) = headers.get("conclave-idempotency-key") {
+    } else if let Some(value) = text {
         Bytes::copy_from_slice(value.as_bytes())
     } else {
         return Ok(Bytes::new());
