@@ -348,10 +348,7 @@ async fn round(seed: u64) -> Result<Done> {
 }
 
 fn seed() -> u64 {
-    std::env::var("CONCLAVE_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(|| u64::from(rand::random::<u32>()))
+    std::env::var("CONCLAVE_SEED").map_or(1, |seed| seed.parse().expect("CONCLAVE_SEED is a number"))
 }
 
 #[tokio::test]

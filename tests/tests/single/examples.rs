@@ -155,13 +155,11 @@ fn jobs() -> Result<()> {
 fn transfer() -> Result<()> {
     let (server, folder) = (Server::start(Kind::Conclave, &Options::default())?, tempfile::tempdir()?);
     let mut lines = Vec::new();
-    for _ in 0..10 {
+    for tenths in 0..10 {
         let banks = Example::start("transfer", &server, &[&folder.path().to_string_lossy()])?;
         let (first, began, second) = (banks.line()?, Instant::now(), banks.line()?);
         // Somewhere in the third.
-        lines.extend(
-            [first, second].into_iter().chain(banks.lines.recv_timeout(began.elapsed().mul_f32(rand::random()))),
-        );
+        lines.extend([first, second].into_iter().chain(banks.lines.recv_timeout(began.elapsed() * tenths / 10)));
     }
     ensure!(lines.iter().all(|line| line.ends_with("= 200")) && lines.concat().contains("Committed"), "{lines:#?}");
     Ok(())
