@@ -49,7 +49,7 @@ impl Growing {
         Ok(growing)
     }
 
-    /// Bootstraps a cluster of `size` members.
+    /// Bootstraps a cluster of `size` members, and waits until all are ready and listed by name.
     ///
     /// # Errors
     /// Fails if no leader is elected.
@@ -61,6 +61,10 @@ impl Growing {
         for (n, (client, peer)) in places.into_iter().enumerate() {
             growing.plan(&format!("m{}", n + 1), client, peer, &initial, flags);
             growing.spawn(n)?;
+        }
+        growing.members.iter_mut().flat_map(|member| &mut member.server).try_for_each(Server::wait_until_ready)?;
+        for n in 0..size {
+            growing.has_started(0, n).await?;
         }
         growing.leader().await?;
         Ok(growing)

@@ -140,14 +140,23 @@ impl Server {
 
     fn start_once(kind: Kind, options: &Options) -> Result<Self> {
         let mut server = Self::spawn(kind, options)?;
-        match server.ready.recv_timeout(START_TIMEOUT) {
-            Ok(()) => Ok(server),
+        server.wait_until_ready()?;
+        Ok(server)
+    }
+
+    /// Waits for the readiness log message of a spawned server.
+    ///
+    /// # Errors
+    /// Fails on timeout, or if the server exits first.
+    pub fn wait_until_ready(&mut self) -> Result<()> {
+        match self.ready.recv_timeout(START_TIMEOUT) {
+            Ok(()) => Ok(()),
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                bail!("{} is not ready after a minute\n{}", kind.name(), server.log())
+                bail!("{} is not ready after a minute\n{}", self.kind.name(), self.log())
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                let status = server.child.wait()?;
-                bail!("{} ended ({status}) before it was ready\n{}", kind.name(), server.log())
+                let status = self.child.wait()?;
+                bail!("{} ended ({status}) before it was ready\n{}", self.kind.name(), self.log())
             }
         }
     }

@@ -27,12 +27,25 @@ const HEALTHY: Duration = Duration::from_secs(5);
 
 pub(super) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberListRequest = frame::decode(message)?;
+    wait_until_listed(api).await;
     let view = if request.linearizable { api.handle.linearizable().await? } else { api.handle.read_view() };
     let response = pb::MemberListResponse {
         header: header(api, api.handle.status().term),
         members: listed(members::all(&view.view)),
     };
     Ok(frame::encode(&response))
+}
+
+/// Waits up to two seconds for a new member to publish its name and client URLs. etcd serves only after that, and
+/// clients that replace their endpoints with the listed URLs would otherwise be left with none.
+async fn wait_until_listed(api: &Api) {
+    for _ in 0..200 {
+        let own = members::get(&api.handle.read_view().view, api.member);
+        if own.is_none_or(|member| member.has_started()) || api.handle.status().leader.is_none() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 pub(super) async fn member_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {

@@ -5,7 +5,8 @@ use std::io::{Read, Write};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
-    cluster::{agree, eventually},
+    client::Client,
+    cluster::{Cluster, agree, eventually},
     growing::Growing,
     process::Kind,
 };
@@ -98,4 +99,20 @@ async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
         std::fs::read_to_string(log)?.contains("two histories").then_some(()).context("not yet")
     })
     .await
+}
+
+#[tokio::test]
+async fn a_new_member_lists_its_own_name_and_urls_once_it_serves() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    (0..3).try_for_each(|n| cluster.spawn(n))?;
+    let url = cluster.members[0].url();
+    let mut client = eventually("write", async || {
+        let mut client = Client::connect(&url).await?;
+        client.kv.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await?;
+        Ok(client)
+    })
+    .await?;
+    let members = client.cluster.member_list(pb::MemberListRequest::default()).await?.into_inner().members;
+    ensure!(members.iter().any(|member| member.name == "m1" && member.client_ur_ls == [url.as_str()]), "{members:?}");
+    Ok(())
 }
