@@ -381,7 +381,7 @@ mod tests {
 
     /// Otherwise, writes to etcd would return [`Error::Unknown`] after each server restart.
     #[test]
-    fn a_write_that_never_left_is_sent_again() {
+    fn an_unsent_write_is_retried() {
         let refused = tonic::ConnectError("connection refused".into());
         assert_eq!(judge(&Status::from_error(refused.into())), Fate::NotDone);
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
@@ -391,7 +391,7 @@ mod tests {
 
     /// Guards against a bug seen in jetcd, which retried transactions that etcd had applied.
     #[tokio::test]
-    async fn a_write_that_may_have_been_done_is_not_sent_again() {
+    async fn a_write_with_an_unknown_outcome_is_not_retried() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
         let times = Arc::new(AtomicUsize::new(0));

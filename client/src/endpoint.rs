@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms() {
+    fn endpoint_forms_are_parsed() {
         for (text, authority, tls) in [
             ("127.0.0.1:2379", "127.0.0.1:2379", Encryption::IfConfigured),
             ("http://a:1/", "a:1", Encryption::Never),

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ramp_adds_subjects_and_takes_none() {
+    fn a_ramp_only_adds_subjects() {
         let flag = Flag {
             percent: 100.0,
             ramp: Some(Ramp { from_percent: 0.0, begins_ms: 100, ends_ms: 200 }),

@@ -168,7 +168,7 @@ mod tests {
     use super::Keys;
 
     #[test]
-    fn prefixes_end_where_others_begin() {
+    fn prefixes_convert_to_ranges() {
         for (prefix, key, end) in [
             (&b"a/"[..], &b"a/"[..], &b"a0"[..]),
             (b"a\xff\xff", b"a\xff\xff", b"b"),

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_all_the_time_gets_the_burst_and_the_rate() {
+    fn continuous_requests_get_the_burst_plus_the_rate() {
         let (rate, mut paid_ns, mut given) = (Rate { permits: 4, per_ms: 1_000, burst: 7 }, 0, 0);
         for now_ms in 5_000..=15_000 {
             while let Ok(next_ns) = rate.take(1, paid_ns, now_ms) {

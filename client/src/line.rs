@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_waited_for() {
+    fn a_waiter_watches_only_the_keys_that_block_it() {
         let line = ["l/1/a", "l/2/b/shared", "l/3/c", "l/4/d/shared", "l/5/e/shared"].map(Bytes::from);
         let waits =
             |before: usize, share| blocking(&line[..before], share, "l").map(|keys| (keys.key, keys.end.is_empty()));

@@ -2,7 +2,7 @@
 //!
 //! *Invariants*
 //!
-//! - Flags override the environment, which overrides the context ([`File::fill`]; `tests::flags_win`).
+//! - Flags override the environment, which overrides the context ([`File::fill`]; `tests::flags_override_the_context`).
 //! - Credentials go only to the endpoints that they were saved for (`tests::credentials_stay_with_their_endpoints`).
 //! - The file stores a password's source, never the password.
 //! - An invalid file is never written ([`write`]).
@@ -306,7 +306,7 @@ endpoints = ["https://m1:2379"]
     }
 
     #[test]
-    fn flags_win() {
+    fn flags_override_the_context() {
         let globals = filled("", &[]).unwrap();
         assert_eq!((globals.endpoints.len(), globals.cert.as_str(), globals.user.as_str()), (2, "/c", "alice"));
         assert_eq!(globals.secret, Some(Secret::PasswordFile("/secret".into())));
@@ -364,7 +364,7 @@ endpoints = ["https://m1:2379"]
     }
 
     #[test]
-    fn the_file_is_its_owners_alone_and_makes_sense() {
+    fn the_file_is_private_and_validated_before_writing() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/config.toml");
         write(&path, TEXT).unwrap();
@@ -374,7 +374,7 @@ endpoints = ["https://m1:2379"]
     }
 
     #[test]
-    fn passwords_come_from_elsewhere() {
+    fn passwords_come_from_a_file_or_command() {
         let command = |text: &str| Secret::PasswordCommand(text.to_owned()).read();
         assert_eq!(command("echo secret; echo note").unwrap(), "secret");
         assert_eq!(command("printf '\u{feff}secret\r\n'").unwrap(), "secret");

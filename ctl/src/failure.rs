@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_is_etcdctls_and_the_hint_comes_after() {
+    fn the_first_line_matches_etcdctl_and_the_hint_follows() {
         let failure = Failure::new(code::ERROR, "etcdserver: mvcc: database space exceeded");
         let shown = failure.to_string();
         let mut lines = shown.lines();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_is_no_error_to_tell() {
+    fn a_closed_pipe_prints_no_error() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!((failure.code, failure.to_string().as_str()), (code::BROKEN_PIPE, ""));
     }

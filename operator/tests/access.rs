@@ -48,7 +48,7 @@ fn settle(found: &mut Found, wanted: &Wanted) -> usize {
 }
 
 #[test]
-fn users_come_and_go() {
+fn users_are_created_updated_and_removed() {
     let mut found = Found::default();
     found.users.insert("by-hand".to_owned(), ["readers".to_owned()].into());
     let untouched = found.clone();
@@ -87,7 +87,7 @@ fn permissions_for_the_same_keys_add_up() {
 }
 
 #[test]
-fn users_that_are_refused() {
+fn invalid_users_are_rejected() {
     let refused = |name: &str, permissions: Value| {
         let spec = json!({ "cluster": "orders", "permissions": permissions });
         ConclaveUser::new(name, serde_json::from_value(spec).unwrap()).validate_cel().unwrap_err().to_string()

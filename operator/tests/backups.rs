@@ -63,7 +63,7 @@ fn a_backup_is_taken_once() {
 }
 
 #[test]
-fn older_ones_that_stay_are_no_failure() {
+fn a_failed_prune_does_not_fail_the_backup() {
     let pod = pod(1, "Failed", &[stored(), container("prune", 1, "Error: AccessDenied\nHint:  ask somebody\n")]);
     let done = look(&Value::Null, Some(&pod), 0).status;
     assert_eq!(done.phase, BackupPhase::Succeeded);
@@ -71,7 +71,7 @@ fn older_ones_that_stay_are_no_failure() {
 }
 
 #[test]
-fn what_fails_is_tried_again_and_given_up() {
+fn a_failed_backup_is_retried_up_to_a_limit() {
     let failed = |attempt| pod(attempt, "Failed", &[container("store", 5, "Error: etcdserver: no leader\n")]);
     let first = look(&Value::Null, Some(&failed(1)), 5);
     assert_eq!(first.act, Act::LookAgain { after_s: 10 });
@@ -90,7 +90,7 @@ fn what_fails_is_tried_again_and_given_up() {
 
 /// Its node is gone, and nobody says so.
 #[test]
-fn a_pod_that_never_goes_holds_up_nothing() {
+fn a_pod_stuck_terminating_does_not_block_retries() {
     let mut stuck = pod(1, "Running", &[]);
     stuck.metadata.deletion_timestamp = serde_json::from_value(json!(ENDED)).unwrap();
     let waits = look(&Value::Null, Some(&stuck), 300);
@@ -99,7 +99,7 @@ fn a_pod_that_never_goes_holds_up_nothing() {
 }
 
 #[test]
-fn nothing_is_begun_for_a_cluster_that_is_not_there() {
+fn a_backup_waits_for_a_missing_or_hibernating_cluster() {
     let waits = next(&backup(&Value::Null), None, None, ENDED_S);
     assert_eq!((waits.act, waits.status.phase), (Act::LookAgain { after_s: 30 }, BackupPhase::Pending));
     assert_eq!(waits.status.message, "there is no ConclaveCluster orders in this namespace");
@@ -110,7 +110,7 @@ fn nothing_is_begun_for_a_cluster_that_is_not_there() {
 
 /// 14:13:20 UTC, a Monday.
 #[test]
-fn what_was_missed_is_made_up_for_once() {
+fn missed_runs_cause_one_catch_up_backup() {
     let (hour, day) = (3_600, 86_400);
     let hourly = Times::read("0 * * * *").unwrap();
     let last_s = ENDED_S - 800;
@@ -144,7 +144,7 @@ fn a_scheduled_backup_is_named_by_its_time() {
 }
 
 #[test]
-fn the_oldest_that_are_over_go_first() {
+fn the_oldest_finished_backups_are_deleted_first() {
     let made = |name: &str, day: u32, phase: &str| -> ConclaveBackup {
         let mut made = backup(&json!({ "phase": phase }));
         made.metadata.name = Some(name.to_owned());

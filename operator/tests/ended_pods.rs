@@ -24,7 +24,7 @@ fn pod(start: &Start, status: &Value) -> Pod {
 }
 
 #[test]
-fn the_phase_decides_whatever_the_containers_say() {
+fn a_terminal_phase_overrides_container_states() {
     let exit = |code: i32| json!({ "terminated": { "exitCode": code } });
     let resume = Start::Resume { cluster: None, member: None };
     for start in [Start::Found { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, Start::Recover] {

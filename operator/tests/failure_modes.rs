@@ -16,7 +16,7 @@ use crate::situations::{
 
 /// An emptied disk made the first member begin a fresh cluster, which then served an empty store.
 #[test]
-fn f01_a_cluster_begins_once() {
+fn f01_a_cluster_bootstraps_once() {
     let founding = with(settled(1), |seen| {
         seen.status.stage = Stage::Founding { seed: Serial(1) };
         seen.pods.clear();
@@ -47,7 +47,7 @@ fn f01_a_cluster_begins_once() {
 
 /// Three Pods that start at the same time made several clusters.
 #[test]
-fn f02_one_seed_then_one_by_one() {
+fn f02_members_join_one_seed_one_at_a_time() {
     let Step::Note(status) = step(&nothing(5)) else { panic!("not noted") };
     assert_eq!((status.stage, status.next_serial), (Stage::Founding { seed: Serial(1) }, Serial(2)));
     let began = with(settled(1), |seen| {
@@ -62,7 +62,7 @@ fn f02_one_seed_then_one_by_one() {
 
 /// A name that did not resolve was read as "there is no cluster".
 #[test]
-fn f03_silence_is_no_absence() {
+fn f03_an_unreachable_cluster_is_not_treated_as_absent() {
     let silent = with(settled(3), silence);
     assert_eq!(reason(&silent), Reason::QuorumLost);
     let lately = with(silent.clone(), |seen| seen.cluster = Cluster::Silent { since_s: NOW_S - 1 });
@@ -91,7 +91,7 @@ fn f04_each_pod_has_its_own_mode() {
 
 /// The member list that a Pod was once given had become wrong, and it crashed for ever.
 #[test]
-fn f05_arguments_are_made_anew_with_each_pod() {
+fn f05_arguments_are_regenerated_for_each_pod() {
     // It joined, and is now a member; its next Pod does not join again.
     let joined = with(settled(3), |seen| pod_of(seen, 3).mode = Mode::Join);
     assert_eq!(plan(&joined), Plan::Settled);
@@ -101,7 +101,7 @@ fn f05_arguments_are_made_anew_with_each_pod() {
 
 /// After Pods were lost, the operator made the cluster as small as what it saw.
 #[test]
-fn f06_what_is_seen_lowers_no_size() {
+fn f06_lost_pods_do_not_shrink_the_cluster() {
     let one_left = with(settled(5), |seen| {
         seen.pods.retain(|serial, _| serial.0 == 1);
         silence(seen);
@@ -117,7 +117,7 @@ fn f06_what_is_seen_lowers_no_size() {
 
 /// One member that was not well stopped everything, its own removal too.
 #[test]
-fn f07_one_ill_member_stops_nothing() {
+fn f07_one_unhealthy_member_does_not_block_scaling() {
     let ill = |seen: &mut Observed| member(seen, 2).silent_since_s = Some(NOW_S - 10);
     let fewer = with(settled(5), |seen| {
         ill(seen);
@@ -158,7 +158,7 @@ fn f08_members_are_known_by_id() {
 
 /// After scaling down and up again a member came back on the disk that it had left.
 #[test]
-fn f09_no_serial_and_no_disk_comes_back() {
+fn f09_serials_and_disks_are_never_reused() {
     let kept = with(settled(3), |seen| {
         seen.wanted.replicas = 3;
         roster(seen).members.remove(&id(3));
@@ -194,7 +194,7 @@ fn f10_disks_outlive_their_resource() {
 
 /// A disk that is deleted while its Pod runs stays for ever, and with it everything behind it.
 #[test]
-fn f11_member_then_pod_then_disk() {
+fn f11_removal_order_is_member_then_pod_then_disk() {
     let mut seen = with(settled(3), |seen| seen.wanted.replicas = 1);
     operation(&mut seen, Kind::Remove { member: id(3) });
     assert_eq!(step(&seen), Step::RemoveMember { member: id(3) });
@@ -213,7 +213,7 @@ fn f11_member_then_pod_then_disk() {
 
 /// An old cache made an operator delete what had been made anew meanwhile.
 #[test]
-fn f12_what_destroys_says_what_must_be_true() {
+fn f12_destructive_steps_have_preconditions() {
     let restart = with(settled(3), |seen| operation(seen, Kind::Restart { serial: Serial(2), pod: stamp(2) }));
     let guards = [Guard::Pod(Serial(2), stamp(2)), Guard::MayStop(id(2)), Guard::Status(7)];
     let Act { step, guards: planned, .. } = act(&restart);
@@ -241,7 +241,7 @@ fn f12_what_destroys_says_what_must_be_true() {
 
 /// A Pod whose image does not exist was waited for, and the corrected one never came.
 #[test]
-fn f13_who_does_not_run_and_is_outdated_goes_first() {
+fn f13_outdated_pods_that_are_not_running_are_replaced_first() {
     let mut seen = with(settled(3), |seen| {
         seen.wanted.template = 3;
         seen.wanted.rollout = Rollout::Held("the window opens at 22:00".to_owned());
@@ -260,7 +260,7 @@ fn f13_who_does_not_run_and_is_outdated_goes_first() {
 
 /// Each Pod waited for the one before it to be ready, which needed a majority.
 #[test]
-fn f14_all_start_at_once() {
+fn f14_all_pods_start_in_parallel() {
     let mut seen = with(settled(3), |seen| {
         seen.pods.clear();
         silence(seen);
@@ -275,7 +275,7 @@ fn f14_all_start_at_once() {
 ///
 /// Walks through all orders in which members load what they are given.
 #[test]
-fn f17_no_rotation_has_a_moment_of_distrust() {
+fn f17_ca_rotation_never_breaks_trust() {
     let [old, new] = [1, 2].map(|byte| Authority([byte; 32]));
     let first = Papers { trusted: BTreeSet::from([old]), signed_by: old };
     let mut open = vec![(first.clone(), vec![first; 3])];
@@ -312,7 +312,7 @@ fn f17_no_rotation_has_a_moment_of_distrust() {
 
 /// Healthy processes were killed because there was no quorum.
 #[test]
-fn f18_who_runs_is_not_killed_for_the_others() {
+fn f18_quorum_loss_does_not_restart_running_pods() {
     let silent = with(settled(3), |seen| {
         seen.pods.remove(&Serial(3));
         seen.disks.remove(&Serial(3));
@@ -324,7 +324,7 @@ fn f18_who_runs_is_not_killed_for_the_others() {
 
 /// Budgets kept nodes from being drained, or let too many go while members came and went.
 #[test]
-fn f19_a_quorum_stays_and_nodes_can_be_drained() {
+fn f19_disruption_budgets_keep_quorum_and_allow_drains() {
     let budget =
         |voters: u32, replicas: u32| min_available(&with(settled(voters), |seen| seen.wanted.replicas = replicas));
     assert_eq!([budget(1, 1), budget(3, 3), budget(5, 5)], [None, Some(2), Some(3)]);
@@ -334,7 +334,7 @@ fn f19_a_quorum_stays_and_nodes_can_be_drained() {
 
 /// Members that were stopped took themselves out of the cluster, until nobody was left.
 #[test]
-fn f20_who_is_restarted_stays_a_member() {
+fn f20_a_restart_does_not_change_membership() {
     let mut seen = with(settled(3), |seen| operation(seen, Kind::Restart { serial: Serial(1), pod: stamp(1) }));
     assert_eq!(step(&seen), Step::MoveLeader { to: id(2) });
     roster(&mut seen).leader = id(2);
@@ -351,7 +351,7 @@ fn f20_who_is_restarted_stays_a_member() {
 
 /// A majority was lost, and the operator tried for ever, or made a cluster of what was left without being asked.
 #[test]
-fn f21_a_lost_majority_needs_a_person() {
+fn f21_quorum_loss_needs_manual_recovery() {
     let mut seen = with(settled(3), |seen| {
         seen.pods.remove(&Serial(3));
         seen.disks.get_mut(&Serial(3)).expect("a disk").state = DiskState::Lost;
@@ -400,7 +400,7 @@ fn f21_a_lost_majority_needs_a_person() {
 
 /// A backup was put in again whenever the first Pod started. Only the mode `Found` ever does it.
 #[test]
-fn f22_no_stage_but_the_first_founds() {
+fn f22_only_the_first_stage_bootstraps() {
     let recovery = Recovery { request: 1, survivor: Serial(1) };
     let stages = [
         (Stage::Running { cluster: CLUSTER, operation: None }, None),
@@ -422,7 +422,7 @@ fn f22_no_stage_but_the_first_founds() {
 
 /// An upgrade of the operator restarted every cluster at once.
 #[test]
-fn f25_pods_wait_for_their_clusters_turn() {
+fn f25_a_held_rollout_delays_only_restarts() {
     let held = with(settled(3), |seen| {
         seen.wanted.template = 2;
         seen.wanted.rollout = Rollout::Held("two clusters are before it".to_owned());
@@ -435,7 +435,7 @@ fn f25_pods_wait_for_their_clusters_turn() {
 
 /// A namespace could not be deleted, because members were to leave a cluster that had no majority any more.
 #[test]
-fn f26_who_is_deleted_asks_no_cluster() {
+fn f26_deletion_needs_no_quorum() {
     let mut seen = with(settled(3), |seen| {
         seen.wanted.life = Life::Deleted;
         silence(seen);
@@ -448,7 +448,7 @@ fn f26_who_is_deleted_asks_no_cluster() {
 
 /// Larger disks took a new StatefulSet; a smaller size deleted them.
 #[test]
-fn f27_disks_grow_where_they_are() {
+fn f27_disks_grow_in_place() {
     let larger = with(settled(1), |seen| seen.wanted.disk_bytes = 16);
     assert_eq!(step(&larger), Step::GrowDisk { serial: Serial(1), bytes: 16 });
     assert_eq!(plan(&with(settled(1), |seen| seen.wanted.disk_bytes = 4)), Plan::Settled);
@@ -456,7 +456,7 @@ fn f27_disks_grow_where_they_are() {
 
 /// Work that makes a member slow was done on all at once, or on the leader first.
 #[test]
-fn f28_one_at_a_time_and_the_leader_last() {
+fn f28_members_restart_one_at_a_time_with_the_leader_last() {
     let mut seen = with(settled(3), |seen| seen.wanted.template = 2);
     member(&mut seen, 3).lag = 10;
     assert_eq!(begins(&seen), Kind::Restart { serial: Serial(3), pod: stamp(3) });
@@ -474,7 +474,7 @@ fn f28_one_at_a_time_and_the_leader_last() {
 
 /// A learner that was merely slow was replaced again and again, and each time began anew.
 #[test]
-fn f30_who_is_slow_is_given_time() {
+fn f30_a_slow_learner_is_given_time() {
     let joining = |since_s, suspected_s| {
         with(settled(3), |seen| {
             *member(seen, 3) = Listed { voter: false, lag: 1_000, ..voter(3) };
@@ -512,7 +512,7 @@ fn each_reason_has_its_runbook() {
 
 /// The table in `docs/operator.md` names each of these tests, and no other.
 #[test]
-fn the_table_of_the_docs_is_whole() {
+fn the_documented_table_lists_every_test() {
     let table = include_str!("../../docs/operator.md");
     let rows = table.lines().filter_map(|line| line.strip_prefix("| F")?.split_once(" |")).collect::<BTreeMap<_, _>>();
     assert_eq!(rows.len(), 30);

@@ -109,7 +109,7 @@ fn golden(name: &str, object: &impl Serialize) {
 }
 
 #[test]
-fn manifests_are_what_they_were() {
+fn manifests_match_golden_files() {
     let resume = &starts()[2].0;
     golden("pod-plain", &manifest::pod(&plain(), Serial(3), resume));
     golden("pod-full", &manifest::pod(&full(), Serial(3), resume));
@@ -128,7 +128,7 @@ fn manifests_are_what_they_were() {
 
 /// A backup is put in by the Pod that may begin the cluster, and by no other one (F22).
 #[test]
-fn who_does_not_begin_restores_nothing() {
+fn only_the_bootstrap_pod_restores_a_backup() {
     for (start, mode) in starts() {
         let restores = manifest::pod(&restoring(), Serial(3), &start).spec.unwrap().init_containers.is_some();
         assert_eq!(restores, mode == Mode::Found, "{start:?}");
@@ -136,7 +136,7 @@ fn who_does_not_begin_restores_nothing() {
 }
 
 #[test]
-fn a_pod_says_how_its_server_starts() {
+fn a_pod_records_its_start_mode() {
     for (start, mode) in starts() {
         let pod = manifest::pod(&plain(), Serial(3), &start);
         assert_eq!(manifest::mode_of(&pod), Some(mode), "{start:?}");
@@ -148,7 +148,7 @@ fn a_pod_says_how_its_server_starts() {
 
 /// Clients find no member that may begin a cluster, nor one that is being remade (F1).
 #[test]
-fn who_may_begin_serves_nobody() {
+fn bootstrap_and_recovery_pods_get_no_client_traffic() {
     let selector = manifest::clients(&plain()).spec.unwrap().selector.unwrap();
     for (start, mode) in starts() {
         let labels = manifest::pod(&plain(), Serial(3), &start).metadata.labels.unwrap();
@@ -183,7 +183,7 @@ fn pods_are_restricted() {
 
 /// Another operator makes the same of the same resource, so its upgrade restarts nobody (F25). The number is that of 0.1.
 #[test]
-fn only_what_is_asked_for_makes_a_pod_outdated() {
+fn only_template_changes_make_a_pod_outdated() {
     assert_eq!(manifest::template(&plain()), 0x0af1_b047_2a1d_07eb);
     let scaled = cluster(&json!({ "version": "0.4.1", "replicas": 5, "paused": true, "storage": { "size": "9Gi" } }));
     assert_eq!(manifest::template(&scaled), manifest::template(&plain()));
@@ -195,7 +195,7 @@ fn only_what_is_asked_for_makes_a_pod_outdated() {
 
 /// They are changed in place, and what is not to be there any more has to be named for that.
 #[test]
-fn other_resources_make_no_pod_outdated() {
+fn resource_changes_resize_pods_in_place() {
     let with = |resources: Value| cluster(&json!({ "version": "0.4.1", "pod": { "resources": resources } }));
     let small = with(json!({ "requests": { "cpu": "1", "memory": "1Gi" }, "limits": { "memory": "1Gi" } }));
     let large = with(json!({ "requests": { "cpu": "2", "memory": "1Gi" } }));
@@ -234,7 +234,7 @@ fn members_are_found_by_their_host_names() {
 }
 
 #[test]
-fn sizes() {
+fn quantities_are_parsed_to_bytes() {
     for (text, bytes) in [
         ("8Gi", Some(8 << 30)),
         ("1.5Ki", Some(1536)),

@@ -83,27 +83,27 @@ fn all_hold(more: Faults) {
 }
 
 #[test]
-fn an_operator_dies_with_a_call_under_way() {
+fn invariants_hold_with_late_calls() {
     all_hold(Faults { late_calls: 1, crashes: 1, ..NO_FAULTS });
 }
 
 #[test]
-fn an_operator_hears_nothing_new() {
+fn invariants_hold_with_stale_views() {
     all_hold(Faults { old_views: 1, crashes: 1, ..NO_FAULTS });
 }
 
 #[test]
-fn a_member_is_away_for_long() {
+fn invariants_hold_with_long_member_outages() {
     all_hold(Faults { crashes: 1, delays: 1, ..NO_FAULTS });
 }
 
 #[test]
-fn a_pod_is_evicted_at_any_stage() {
+fn invariants_hold_with_evictions() {
     all_hold(Faults { evictions: 1, ..NO_FAULTS });
 }
 
 #[test]
-fn the_status_is_lost_during_any_change() {
+fn invariants_hold_with_a_lost_status() {
     all_hold(Faults { lost_statuses: 1, ..NO_FAULTS });
 }
 
@@ -123,7 +123,7 @@ fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
 /// Two rare things of different kinds, or two of one kind, with time that passes in between.
 #[test]
 #[ignore = "long: millions of states"]
-fn rare_things_meet() {
+fn invariants_hold_with_pairs_of_faults() {
     let pairs = [
         Faults { late_calls: 1, old_views: 1, ..NO_FAULTS },
         Faults { late_calls: 1, crashes: 1, delays: 1, ..NO_FAULTS },

@@ -60,7 +60,7 @@ pub(crate) fn container(phase: &str, state: &Value, last: &Value) -> Value {
 }
 
 #[test]
-fn what_a_pod_does() {
+fn pod_state_follows_container_status() {
     let running = json!({ "running": { "startedAt": "2026-09-21T14:13:30Z" } });
     let ended = |code: i32| json!({ "terminated": { "exitCode": code, "finishedAt": "2026-09-21T14:13:40Z" } });
     let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
@@ -88,7 +88,7 @@ fn what_a_pod_does() {
 
 /// A seed whose backup cannot be put in has failed until that went well, also while it is tried again.
 #[test]
-fn a_backup_that_cannot_be_restored() {
+fn a_failed_restore_marks_the_seed_as_failed() {
     let place = json!({ "restore": { "place": { "claim": "backups" } } });
     let cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": place }));
     let made = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
@@ -107,7 +107,7 @@ fn a_backup_that_cannot_be_restored() {
 }
 
 #[test]
-fn where_a_pod_is() {
+fn zone_and_node_loss_are_read_from_the_node() {
     let made = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Join { through: Vec::new() });
     let pod: Pod = stored(&made, &json!({ "spec": { "nodeName": "a" } }));
     let node = |spec: Value| -> Node {
@@ -132,14 +132,14 @@ fn where_a_pod_is() {
 
 /// It has the labels of a member, so it may hold a member's disk.
 #[test]
-fn a_pod_that_nobody_made_stops_everything() {
+fn an_unrecognized_member_pod_blocks_reconciliation() {
     let made = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
     let by_hand: Pod = stored(&made, &json!({ "spec": { "containers": [{ "name": "shell" }] } }));
     assert_eq!(observe::pods(&[by_hand], &BTreeMap::new()), Err(Unreadable::Pod("orders-3".to_owned())));
 }
 
 #[test]
-fn disks() {
+fn disks_are_read_from_claims() {
     let claim = manifest::disk(&cluster(&json!({ "version": "0.4.1" })), Serial(3), 8 << 30);
     let read = |change: &Value| {
         let claim: PersistentVolumeClaim = stored(&claim, change);
@@ -158,7 +158,7 @@ fn disks() {
 }
 
 #[test]
-fn what_is_asked_for() {
+fn desired_state_is_read_from_the_resource() {
     let of = |spec: Value, meta: Value| -> ConclaveCluster { stored(&cluster(&spec), &json!({ "metadata": meta })) };
     let plain = observe::wanted(&of(json!({ "version": "0.4.1" }), json!({}))).unwrap();
     assert_eq!(
@@ -181,7 +181,7 @@ fn what_is_asked_for() {
 }
 
 #[test]
-fn what_was_noted() {
+fn progress_is_read_from_the_status() {
     let made: ConclaveCluster = stored(&cluster(&json!({ "version": "0.4.1" })), &json!({}));
     let first = observe::status(&made).unwrap();
     assert_eq!((first.version, first.next_serial, first.stage), (77, Serial(0), Stage::New));
@@ -192,7 +192,7 @@ fn what_was_noted() {
 
 /// A request for a recovery counts for an hour, for one cluster, and once.
 #[test]
-fn what_people_want_done_once() {
+fn a_recovery_request_applies_once_and_expires() {
     let operation = |made: &str, survivor: &str, status: Value| -> ConclaveOperation {
         let task = json!({ "recoverQuorum": { "survivor": survivor, "acceptDataLoss": true } });
         serde_json::from_value(json!({
@@ -259,7 +259,7 @@ fn asked(task: &Value, made: &str, status: &Value) -> Objects {
 
 /// Only what was accepted is done, and of that what is not done yet.
 #[test]
-fn what_is_still_to_be_done() {
+fn only_accepted_unfinished_operations_are_pending() {
     let running = json!({ "phase": "Running", "revision": 7 });
     let (before, between, after) = ("2026-09-21T14:13:19Z", "2026-09-21T14:13:25Z", "2026-09-21T14:13:31Z");
     let restart = |serials: &[u32]| vec![Request::Restart(serials.iter().copied().map(Serial).collect())];
@@ -282,7 +282,7 @@ fn what_is_still_to_be_done() {
 }
 
 #[test]
-fn what_is_told_of_it() {
+fn operation_status_reports_progress() {
     let seen = settled(3);
     for (task, phase, message, revision) in [
         (json!({ "compact": {} }), Phase::Running, "before revision 1000", Some(1_000)),

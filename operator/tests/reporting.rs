@@ -28,7 +28,7 @@ fn condition<'s>(status: &'s ClusterStatus, kind: &str) -> &'s Condition {
 }
 
 #[test]
-fn all_is_well() {
+fn a_healthy_cluster_reports_ready() {
     let status = report(&resource(), &settled(3), &[], &Plan::Settled, None, &at(5));
     assert_eq!(status.ready.as_deref(), Some("3/3"));
     assert_eq!(status.leader.as_deref(), Some("orders-1"));
@@ -48,7 +48,7 @@ fn all_is_well() {
 
 /// Otherwise each look would be a write.
 #[test]
-fn the_same_is_told_in_the_same_words() {
+fn unchanged_state_gives_an_identical_status() {
     let mut cluster = resource();
     let first = report(&cluster, &settled(3), &[], &Plan::Settled, None, &at(5));
     cluster.status = Some(first.clone());
@@ -62,7 +62,7 @@ fn the_same_is_told_in_the_same_words() {
 
 /// Alarms look at `Degraded`, and what was asked for is none.
 #[test]
-fn who_hibernates_misses_nobody() {
+fn a_hibernating_cluster_is_not_degraded() {
     let silent = with(settled(3), silence);
     let asleep = with(silent.clone(), |seen| seen.wanted.life = Life::Hibernating);
     for (seen, available, degraded) in [(silent, "NobodyLeads", "True"), (asleep, "Hibernated", "False")] {
@@ -73,7 +73,7 @@ fn who_hibernates_misses_nobody() {
 }
 
 #[test]
-fn what_only_a_person_can_do() {
+fn split_brain_requires_manual_action() {
     let seen = with(settled(3), |seen| seen.cluster = Cluster::Split(vec![CLUSTER, ClusterId(0xc2)]));
     let status = report(&resource(), &seen, &[], &plan(&seen), None, &at(5));
     let split = condition(&status, "ClusterIDConsistent");
@@ -84,7 +84,7 @@ fn what_only_a_person_can_do() {
 }
 
 #[test]
-fn a_step_that_is_refused() {
+fn a_rejected_step_is_reported() {
     let seen = with(settled(3), |seen| seen.wanted.replicas = 5);
     let plan = plan(&seen);
     let status = report(&resource(), &seen, &[], &plan, Some("exceeded quota: pods=3"), &at(5));
@@ -94,7 +94,7 @@ fn a_step_that_is_refused() {
 }
 
 #[test]
-fn why_pods_do_not_run() {
+fn pod_failures_are_reported_with_their_cause() {
     let pod = |name: &str, status: serde_json::Value| -> Pod {
         serde_json::from_value(json!({ "metadata": { "name": name }, "status": status })).unwrap()
     };
@@ -122,7 +122,7 @@ fn why_pods_do_not_run() {
 
 /// Why a cluster does not begin stands where people look first.
 #[test]
-fn a_backup_that_cannot_be_restored() {
+fn a_failed_restore_is_reported_as_bootstrap_failed() {
     let seen = with(settled(1), |seen| {
         silence(seen);
         seen.status.stage = Stage::Founding { seed: Serial(1) };
@@ -139,7 +139,7 @@ fn a_backup_that_cannot_be_restored() {
 }
 
 #[test]
-fn how_certificates_stand() {
+fn certificate_state_is_reported() {
     for (standing, status, reason, message) in [
         (Ok(Standing::Valid { until_s: 86_400 }), "True", "Valid", "until 1970-01-02T00:00:00Z"),
         (Ok(Standing::Rotating("member 1".to_owned())), "True", "Rotating", "rotating the CA; waiting for member 1"),

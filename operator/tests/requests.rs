@@ -26,7 +26,7 @@ fn refused(seen: &Observed, request: &Request) -> String {
 }
 
 #[test]
-fn what_is_refused() {
+fn impossible_requests_are_rejected() {
     let silent = with(settled(3), |seen| member(seen, 2).silent_since_s = Some(NOW_S));
     let learner = with(settled(3), |seen| *member(seen, 3) = Listed { voter: false, ..voter(3) });
     let emptied = with(settled(3), |seen| pod_of(seen, 2).state = PodState::Refused);
@@ -47,7 +47,7 @@ fn what_is_refused() {
 
 /// Nothing begins that would be forgotten by the time it could be done.
 #[test]
-fn what_waits() {
+fn requests_wait_until_they_can_start() {
     let led = |change: fn(&mut Observed)| with(settled(3), change);
     let needed = led(|seen| member(seen, 1).stop = Err("member 3 is away".to_owned()));
     for seen in [led(silence), led(|seen| seen.wanted.life = Life::Paused), needed] {
@@ -60,7 +60,7 @@ fn what_waits() {
 }
 
 #[test]
-fn another_one_leads() {
+fn leadership_moves_to_the_requested_member() {
     let request = Request::Lead(Serial(3));
     let mut seen = asked(request.clone());
     assert_eq!(answer(&seen, &request, false), Answer::Runs);
@@ -78,7 +78,7 @@ fn another_one_leads() {
 }
 
 #[test]
-fn all_are_restarted_one_by_one() {
+fn members_restart_one_at_a_time() {
     let mut seen = asked(restart(&[1, 2, 3]));
     // It is asked for by a person, so it waits for no window.
     seen.wanted.rollout = Rollout::Held("the window opens at 22:00".to_owned());
@@ -122,7 +122,7 @@ fn a_member_is_replaced() {
 }
 
 #[test]
-fn history_goes() {
+fn compaction_runs_to_the_requested_revision() {
     let request = Request::Compact(500);
     let mut seen = asked(request.clone());
     assert_eq!(step(&seen), Step::Compact { revision: 500 });

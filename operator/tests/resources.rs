@@ -34,7 +34,7 @@ fn assert_said(said: Option<&str>, wanted: Option<&str>, of: &str) {
 }
 
 #[test]
-fn new_clusters() {
+fn new_clusters_are_validated() {
     for (spec, refused) in [
         (json!({ "version": "0.4.1" }), None),
         (json!({ "version": "0.4.1", "replicas": 1 }), None),
@@ -69,7 +69,7 @@ fn new_clusters() {
 }
 
 #[test]
-fn changes() {
+fn cluster_updates_are_validated() {
     let sized = |size: &str| json!({ "version": "0.4.1", "storage": { "size": size } });
     let of = |class: &str| json!({ "version": "0.4.1", "storage": { "storageClassName": class } });
     let version = |version: &str| json!({ "version": version });
@@ -108,7 +108,7 @@ fn changes() {
 
 /// Whoever writes nothing but a version gets what `docs/operator.md` calls sane.
 #[test]
-fn what_is_left_out() {
+fn omitted_fields_get_defaults() {
     let spec: ClusterSpec = serde_json::from_value(json!({ "version": "0.4.1" })).unwrap();
     assert_eq!(spec.replicas, 3);
     assert_eq!(spec.storage, DiskSpec::default());
@@ -166,7 +166,7 @@ fn statuses() -> Vec<Status> {
 
 /// A line of the golden file is never changed: resources hold some.
 #[test]
-fn every_operator_reads_what_was_noted() {
+fn progress_format_is_stable() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/progress.jsonl");
     let lines: Vec<_> =
         statuses().iter().map(|status| serde_json::to_string(&Progress::of(status)).unwrap() + "\n").collect();
@@ -181,7 +181,7 @@ fn every_operator_reads_what_was_noted() {
 }
 
 #[test]
-fn what_nobody_noted_is_not_acted_upon() {
+fn unknown_progress_records_are_rejected() {
     let progress = Progress::of(&statuses()[3]);
     assert_eq!(Progress { form: 2, ..progress.clone() }.read(1), Err(Unreadable::Form(2)));
     let by_hand = Progress { recovered: Some("yes".to_owned()), ..progress };
@@ -189,7 +189,7 @@ fn what_nobody_noted_is_not_acted_upon() {
 }
 
 #[test]
-fn operations() {
+fn operations_need_consent_and_are_immutable() {
     let operation = |accepts: bool| {
         let task = json!({ "recoverQuorum": { "survivor": "orders-2", "acceptDataLoss": accepts } });
         let spec = serde_json::from_value(json!({ "cluster": "orders", "task": task })).unwrap();
@@ -205,7 +205,7 @@ fn operations() {
 }
 
 #[test]
-fn tasks() {
+fn an_operation_has_exactly_one_valid_task() {
     let read = |task: &Value| {
         let spec = json!({ "cluster": "orders", "task": task, "ttlSecondsAfterFinished": 60 });
         let operation = ConclaveOperation::new("once", serde_json::from_value(spec).ok()?);
@@ -228,7 +228,7 @@ fn tasks() {
 }
 
 #[test]
-fn places_of_backups() {
+fn backup_locations_are_validated() {
     for (place, refused) in [
         (json!({ "claim": "backups" }), None),
         (json!({ "url": "s3://bucket/prod", "credentials": "bucket", "authority": "ca.crt" }), None),
@@ -245,7 +245,7 @@ fn places_of_backups() {
 }
 
 #[test]
-fn backups_are_never_changed() {
+fn backups_are_immutable() {
     let backup = |keep: Value| {
         let spec = json!({ "cluster": "orders", "place": { "claim": "backups" }, "keep": keep });
         ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap())
@@ -259,7 +259,7 @@ fn backups_are_never_changed() {
 
 /// The chart carries them as a file, for helm cannot ask the operator.
 #[test]
-fn the_chart_has_the_definitions_of_today() {
+fn the_chart_definitions_are_current() {
     let today: Vec<String> =
         definitions().iter().map(|one| format!("---\n{}", serde_saphyr::to_string(one).unwrap())).collect();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/conclave-operator/files/crds.yaml");

@@ -135,7 +135,7 @@ fn auth() -> Vec<Kind> {
 }
 
 #[test]
-fn golden_entries_mean_what_they_meant() {
+fn entry_encodings_are_stable() {
     let kinds = [
         Kind::Put(put()),
         Kind::DeleteRange(delete_range()),

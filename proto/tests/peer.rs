@@ -136,7 +136,7 @@ fn frame(kind: frame::Kind) -> Vec<u8> {
 }
 
 #[test]
-fn golden_messages_mean_what_they_meant() {
+fn peer_message_encodings_are_stable() {
     let frames = [
         ("messages", frame::Kind::Messages(messages())),
         ("asides", frame::Kind::Messages(asides())),

@@ -14,7 +14,7 @@ use prost_types::{
 const ETCD_PACKAGES: [&str; 6] = ["authpb", "etcdserverpb", "mvccpb", "v3electionpb", "v3lockpb", "grpc.health.v1"];
 
 #[test]
-fn equals_etcd() {
+fn wire_definitions_match_etcd() {
     let theirs = include_str!("golden/etcd-wire.txt").lines().map(str::to_owned).collect::<BTreeSet<_>>();
     let set = FileDescriptorSet::decode(conclave_proto::DESCRIPTORS).expect("protox wrote it");
     let etcd = set.file.iter().filter(|file| ETCD_PACKAGES.contains(&file.package()));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_are_told() {
+    fn failures_are_written_to_the_termination_log() {
         let temp = tempfile::tempdir().expect("a folder");
         let file = temp.path().join("log");
         tell_in(file.clone());

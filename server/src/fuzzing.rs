@@ -42,7 +42,7 @@ mod tests {
 
     /// Replays the corpus as a regression test.
     #[test]
-    fn what_was_found_before() {
+    fn the_fuzz_corpus_does_not_panic() {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
         let mut failed = Vec::new();
         for (name, target) in TARGETS {

@@ -274,7 +274,7 @@ impl Mutant {
             Self::TransferToStopped => {
                 Finder::Test("node::tests::failover::a_closed_connection_rules_a_successor_out_at_once")
             }
-            Self::AuthForgotten => Finder::Test("state::tests::install::authentication_comes_with_the_state"),
+            Self::AuthForgotten => Finder::Test("state::tests::install::install_updates_authentication_state"),
             Self::AlarmDropsAuth | Self::NestedUnasked | Self::PrevKvUnasked => {
                 Finder::Test("state::tests::scripts::rights")
             }
@@ -282,7 +282,7 @@ impl Mutant {
             Self::ReplyOnEveryMember => Finder::Test("state::tests::replies::only_the_proposer_builds_a_reply"),
             Self::DeepTxnUnreadable => Finder::Test("state::tests::nesting::every_decodable_txn_replays"),
             Self::EntryExceedsSegment => Finder::Test("node::log::tests::entries_larger_than_a_segment_are_stored"),
-            Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_a_right_to_all_that_it_tells"),
+            Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_permission_for_its_entire_range"),
             Self::RestoreSkipsIncrements => {
                 Finder::Test("backup::tests::histories::restore_uses_increments_past_a_manual_backup")
             }
@@ -298,12 +298,14 @@ impl Mutant {
             Self::ForeignKeyBreaksListing => Finder::Test("backup::tests::stores::listings_ignore_foreign_keys"),
             Self::NonUtf8EnvironmentPanics => Finder::Test("backup::tests::stores::non_utf8_variables_are_ignored"),
             Self::WatchIgnoresRestore => Finder::Test("watch::continuity::tests::a_different_history_is_detected"),
-            Self::LockOfTheDead => Finder::Test("api::tests::lines::who_lost_its_lease_has_no_turn"),
+            Self::LockOfTheDead => {
+                Finder::Test("api::tests::lines::a_waiter_with_a_revoked_lease_is_not_granted_the_lock")
+            }
             Self::CleanupDeletesGrantedKey => {
                 Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")
             }
-            Self::WriteSentAgain => Finder::Test("call::tests::a_write_that_may_have_been_done_is_not_sent_again"),
-            Self::RoundNamedAgain => Finder::Test("node::tests::waiting::a_late_answer_confirms_no_later_round"),
+            Self::WriteSentAgain => Finder::Test("call::tests::a_write_with_an_unknown_outcome_is_not_retried"),
+            Self::RoundNamedAgain => Finder::Test("node::tests::waiting::a_late_response_confirms_no_later_round"),
             _ => Finder::Simulator,
         }
     }

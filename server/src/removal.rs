@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_go_at_once_and_folders_with_their_last_file() {
+    fn files_are_unlinked_immediately_and_empty_directories_removed() {
         let temp = tempfile::tempdir().expect("a folder");
         let folder = temp.path().join("folder");
         fs::create_dir(&folder).expect("a folder in it");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_file_without_a_name_is_made_shorter() {
+    fn only_a_file_without_links_is_truncated() {
         let temp = tempfile::tempdir().expect("a folder");
         let (path, link) = (temp.path().join("file"), temp.path().join("link"));
         File::create(&path).expect("a file").set_len(3 * STEP + 1).expect("its length");

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_judge_finds_what_must_not_be() {
+    fn the_checker_detects_overlap_and_queue_jumping() {
         assert!(judge(&[hold(3, 9, 10), hold(2, 6, 7)]).is_ok());
         let twice = judge(&[hold(2, 6, 9), hold(3, 8, 10)]).expect_err("they overlap");
         assert!(twice.to_string().starts_with("two held at the same time"));

@@ -55,12 +55,12 @@
 //!
 //! *Invariants*
 //!
-//! - An unhealthy, zero-weight or already tried instance is never picked (`nobody_is_picked_who_may_not_be`).
+//! - An unhealthy, zero-weight or already tried instance is never picked (`ineligible_instances_are_never_picked`).
 //! - A call is in flight until its pick is dropped, across any updates (`calls_in_flight_outlive_updates`).
 //! - The same key and set give the same instance in every process and version: hashes are XXH64 and arithmetic is
-//!   bit-exact (`golden_places`). [`Method::Ring`] and [`Method::Rendezvous`] are specified next to their
+//!   bit-exact (`key_placement_is_stable`). [`Method::Ring`] and [`Method::Rendezvous`] are specified next to their
 //!   implementations.
-//! - A join or leave moves no key between other instances (`only_keys_of_who_joins_or_leaves_move`).
+//! - A join or leave moves no key between other instances (`only_keys_of_added_or_removed_instances_move`).
 //! - Memory is bounded by the last update, which has at most [`MAX_INSTANCES`]. Call statistics have a fixed size.
 //! - No input causes a panic. Invalid settings and sets are errors (`bad_input_is_refused`), and time that goes
 //!   backwards counts as no elapsed time.

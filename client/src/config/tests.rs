@@ -76,7 +76,7 @@ fn the_last_good_value_stays() {
 }
 
 #[test]
-fn who_begins_with_a_bad_value_takes_the_one_before() {
+fn an_invalid_initial_value_falls_back_to_the_previous_one() {
     let mut store = Store::of("a");
     assert_eq!(store.set(&[("value", "?"), ("last", "5")]), (5, true));
     assert!(!store.rejection().is_empty());
@@ -85,7 +85,7 @@ fn who_begins_with_a_bad_value_takes_the_one_before() {
 }
 
 #[test]
-fn staged_values_go_to_their_share_and_back() {
+fn staged_values_reach_their_percentage_and_roll_back() {
     let mut stores = (0..400).map(|n| Store::of(&format!("instance-{n}"))).collect::<Vec<_>>();
     let mut set = |keys: &[(&str, &str)]| stores.iter_mut().map(|store| store.set(keys).0).collect::<Vec<_>>();
     set(&[("value", "1"), ("last", "1")]);
@@ -108,7 +108,7 @@ fn staged_values_go_to_their_share_and_back() {
 }
 
 #[test]
-fn a_value_that_becomes_that_of_all_is_no_change() {
+fn promoting_a_staged_value_is_not_a_change() {
     let mut store = Store::of("a");
     store.set(&[("value", "1"), ("last", "1")]);
     assert_eq!(store.set(&[("next", "2"), ("percent", "100")]), (2, true));
@@ -137,7 +137,7 @@ fn keep(kept: &mut BTreeMap<String, String>, now: &Listing, versions: usize) -> 
 }
 
 #[test]
-fn what_is_replaced_is_kept_and_bounded() {
+fn version_history_is_kept_and_bounded() {
     let (mut store, mut kept) = (Store::of("a"), BTreeMap::new());
     assert!(keep(&mut kept, &store.now, 3).is_empty(), "there was nothing");
     for n in 1..=4 {
@@ -164,7 +164,7 @@ fn what_is_replaced_is_kept_and_bounded() {
 
 /// Revisions have to be in order as text.
 #[test]
-fn names_of_versions_are_in_order() {
+fn version_keys_sort_by_revision() {
     let mut store = Store::of("a");
     store.now.revision = 98;
     let mut kept = BTreeMap::new();

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_come_to_what_was_added() {
+    fn the_total_equals_the_sum_of_additions() {
         let (mut store, mut expected) = (Store::default(), 0);
         for amount in [1, 1, 5, -3, 0, 1 << 40, -(1 << 40) - 9, i64::from(i32::MAX), 1, -1] {
             expected += amount;
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_not_passed() {
+    fn the_total_saturates_without_losing_additions() {
         let mut store = Store::default();
         assert_eq!(store.add(i64::MIN), i64::MIN);
         assert_eq!(store.add(-1), i64::MIN);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_left_out() {
+    fn foreign_keys_are_ignored() {
         let kv = |key: &'static str, version| KeyValue {
             key: Bytes::from_static(key.as_bytes()),
             version,

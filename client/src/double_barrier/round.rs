@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn who_dies_before_a_round_is_not_counted() {
+    fn a_participant_that_leaves_before_a_round_is_not_counted() {
         let mut store = Store::default();
         store.come("a");
         store.go("a");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_keys_and_values_do_no_harm() {
+    fn unexpected_keys_and_values_are_ignored() {
         let mut store = Store::default();
         store.put("b/else".to_owned(), "");
         store.put(key("b"), "nobody\n\n");

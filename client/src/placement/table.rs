@@ -76,7 +76,7 @@ mod tests {
 
     /// Compares against every possible table of six slots.
     #[test]
-    fn no_fair_table_moves_less() {
+    fn rebalancing_moves_the_fewest_slots() {
         let (mut rng, mut before) = (SmallRng::seed_from_u64(1), Table::default());
         for _ in 0..300 {
             let nodes = (0..4).map(|n| (rng.random_range(0..6).to_string(), rng.random_range(n / 3..5))).collect();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn without_weight_nobody_has_anything() {
+    fn zero_weight_nodes_get_no_slots() {
         assert_eq!(Table::balanced(4, [("a".to_owned(), 0)].into(), |_| Some("a")).node(0), None);
     }
 }

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_record() {
+    fn record_format_is_stable() {
         let labels = BTreeMap::from([("version".to_owned(), "2".to_owned())]);
         let record = Record { weight: 3, zone: "a".into(), healthy: false, labels, ..Record::new("10.0.0.7:8080") };
         let json = r#"{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}"#;
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_records() {
+    fn records_from_other_clients_are_parsed_or_rejected() {
         let plain = Record::new("a:1");
         for json in [
             r#"{"Op":0,"Addr":"a:1","Metadata":null}"#,

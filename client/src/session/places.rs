@@ -80,7 +80,7 @@ mod tests {
     use super::Places;
 
     #[test]
-    fn only_what_was_given_back_is_used_again() {
+    fn only_released_numbers_are_reused() {
         let mut places = Places::default();
         assert_eq!([(); 3].map(|()| places.take()), [1, 2, 3]);
         places.give_back(Some(2));

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_promise_counts_from_when_its_beat_was_sent() {
+    fn the_safe_period_starts_when_the_heartbeat_was_sent() {
         let mut pulse = Heartbeat::default();
         assert_eq!(pulse.state(0), State::InJeopardy, "nothing was promised yet");
         pulse.open(1_000);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn beats_without_an_answer_are_bounded() {
+    fn unacknowledged_heartbeats_are_bounded() {
         let mut pulse = Heartbeat::default();
         for at in 0..1_000 {
             pulse.beat(at);

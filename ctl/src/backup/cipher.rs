@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_object_opens_and_only_by_its_key() {
+    fn decryption_needs_the_complete_object_and_the_right_key() {
         let (key, other, whole) = ([1; 32], [2; 32], SEGMENT + MAX_TAG_LEN);
         for length in [0, 1, SEGMENT, SEGMENT + 1, 3 * SEGMENT] {
             let (plain, mut sealer) = (vec![7; length], Keys([key, other].into()).sealer());

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_manifest_of_this_backup_is_refused() {
+    fn invalid_or_mismatched_manifests_are_rejected() {
         let (name, _) = sample();
         for (text, why) in [
             (String::new(), Unread::NotOne),

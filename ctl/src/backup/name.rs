@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_another_form_is_not_ours() {
+    fn foreign_names_are_not_parsed() {
         let good = Name::new(at(1_795_304_760), 9, 7).to_string();
         let others = [
             String::new(),

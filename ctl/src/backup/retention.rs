@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_ones_neither_count_nor_go() {
+    fn damaged_backups_are_neither_counted_nor_deleted() {
         let backups = [(1, 0, false), (1, DAY, false), (1, 2 * DAY, true), (1, 3 * DAY, true), (1, 4 * DAY, false)];
         let plan = plan(&made(&backups), Rules { last: 1, days: 0 }, time(NOW));
         assert_eq!(ages(&plan.delete, &backups), [(1, 3 * DAY)]);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn uploads_that_never_ended_go_after_a_day() {
+    fn unfinished_uploads_are_deleted_after_a_day() {
         let names: Vec<_> = (0..3).map(|number| Name::new(time(NOW), 5, number)).collect();
         let changed = [time(NOW), time(NOW - DAY + 1), time(NOW - DAY)];
         let catalog = Catalog { unfinished: names.iter().cloned().zip(changed).collect(), ..Catalog::default() };
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rules_take_the_last_good_one_of_a_cluster() {
+    fn the_last_good_backup_of_a_cluster_is_always_kept() {
         for seed in 0..3_000 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let backups: Vec<(u8, i64, bool)> = (0..rng.random_range(0..30))

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulse_is_what_prometheus_reads() {
+    fn metrics_use_the_prometheus_format() {
         let pulse = Pulse { last_success: DateTime::from_timestamp(7, 0), revision: 3, ..Pulse::default() };
         let text = pulse.text();
         assert!(text.contains("\nconclave_backup_last_success_timestamp_seconds 7\n"), "{text}");

@@ -108,7 +108,7 @@ async fn objects(store: &InMemory) -> Vec<String> {
 
 /// Covers single-request and multipart uploads.
 #[tokio::test]
-async fn what_was_taken_is_read_back() {
+async fn a_stored_backup_is_read_back() {
     let folder = tempfile::tempdir().unwrap();
     let local = Place::open(&format!("file://{}", folder.path().display()), &Access::default()).unwrap();
     for place in [memory().1, local] {
@@ -126,7 +126,7 @@ async fn what_was_taken_is_read_back() {
 }
 
 #[tokio::test]
-async fn a_stream_that_broke_leaves_nothing() {
+async fn a_broken_stream_leaves_no_objects() {
     let (store, place) = memory();
     let whole = streamed(100, 100_000);
     assert!(whole.len() > 9 << 20, "several parts");
@@ -166,7 +166,7 @@ async fn a_name_that_exists_is_refused() {
 }
 
 #[tokio::test]
-async fn damage_is_seen() {
+async fn corruption_is_detected() {
     let (store, place) = memory();
     let whole = streamed(30, 1_000);
     let manifest = take(&place, &whole, 1).await.unwrap();
@@ -199,7 +199,7 @@ async fn take_at(place: &Place, stream: &[u8], seconds: i64) -> Manifest {
 }
 
 #[tokio::test]
-async fn a_sweep_takes_what_the_plan_says_and_nothing_else() {
+async fn a_sweep_deletes_only_planned_objects() {
     let (store, place) = memory();
     let whole = streamed(3, 10);
     for day in 0..5 {
@@ -226,7 +226,7 @@ async fn a_sweep_takes_what_the_plan_says_and_nothing_else() {
 
 /// Pruning removes old temporary files of a killed run, but not unrelated files with similar names.
 #[tokio::test]
-async fn leftovers_in_a_folder_go_after_a_day() {
+async fn temporary_files_are_deleted_after_a_day() {
     let folder = tempfile::tempdir().unwrap();
     let place = Place::open(folder.path().to_str().unwrap(), &Access::default()).unwrap();
     let name = take(&place, &streamed(3, 10), 1).await.unwrap().name;
@@ -251,7 +251,7 @@ async fn leftovers_in_a_folder_go_after_a_day() {
 }
 
 #[test]
-fn what_is_no_place_is_refused_with_a_hint() {
+fn invalid_locations_are_rejected_with_a_hint() {
     for url in
         ["ftp://host/x", "s3://", "s3://key:secret@bucket/x", "file://host/x", "/no/such/folder", "file:///no/such"]
     {

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do() {
+    fn errors_include_a_hint() {
         let none =
             refused("404: <Error><Code>NoSuchBucket</Code> <Message>The bucket\n is not there.</Message></Error>");
         assert!(
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_signs_a_request_is_not_shown() {
+    fn request_signatures_are_redacted() {
         let said = refused("PUT https://a.blob/c?sv=2&sig=c2VjcmV0&se=3 failed, and ?X-Amz-Signature=abc\nagain");
         assert!(!said.contains("c2VjcmV0") && !said.contains("abc"), "{said}");
         assert!(said.contains("&se=3") && said.contains("again"), "{said}");

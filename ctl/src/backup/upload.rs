@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_suffice_for_what_is_expected() {
+    fn part_size_fits_the_estimated_upload() {
         for (estimate, part) in [(0, 8), (20_000 << 20, 8), (80 << 30, 33), (1 << 60, 512)] {
             assert_eq!(part_for(estimate), part << 20, "{estimate}");
         }

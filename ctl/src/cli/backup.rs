@@ -249,7 +249,7 @@ pub(crate) struct Keep {
 mod tests {
     /// clap finds some mistakes only when a command is used.
     #[test]
-    fn every_command_can_be_asked_for() {
+    fn command_definitions_are_valid() {
         crate::cli::tree().debug_assert();
     }
 }

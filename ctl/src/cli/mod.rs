@@ -10,9 +10,9 @@
 //! *Invariants*
 //!
 //! - Every etcdctl flag exists with its default, or is listed as missing in `docs/conclavectl.md`
-//!   (`parse::tests::flags_of_etcdctl`).
+//!   (`parse::tests::every_etcdctl_flag_exists`).
 //! - An environment variable applies only if its flag is absent. Setting both is an error
-//!   (`parse::tests::environment`).
+//!   (`parse::tests::environment_variables_set_flags`).
 
 mod value;
 

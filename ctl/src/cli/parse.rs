@@ -232,12 +232,12 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn the_command_tree_is_valid() {
         tree().debug_assert();
     }
 
     #[test]
-    fn flags_stand_anywhere_and_the_last_counts() {
+    fn flags_may_appear_anywhere_and_the_last_wins() {
         let cli =
             cli("get --prefix a --limit=3 --limit -7 -w json --endpoints=a:1 --endpoints b:2,c:3 --keys-only=false")
                 .unwrap();
@@ -248,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dash_behind_two_dashes_is_a_value() {
+    fn a_dash_after_the_separator_is_a_value() {
         let cli = cli("put key -- -5").unwrap();
         let Asked::Put(put) = &cli.command else { panic!("{cli:?}") };
         assert_eq!(put.args, ["key", "-5"]);
     }
 
     #[test]
-    fn watch_knows_its_command_from_its_keys() {
+    fn watch_separates_its_command_from_its_keys() {
         let cli = cli("watch a b --rev 1 -- echo --prefix x").unwrap();
         let Asked::Watch(watch) = &cli.command else { panic!("{cli:?}") };
         assert_eq!((watch.args.len(), watch.prefix, watch.rev), (2, false, 1));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_etcdctls() {
+    fn parse_errors_match_etcdctl() {
         assert_eq!(refused("get a --foo"), (1, "unknown flag: --foo".into()));
         assert_eq!(refused("get a -x"), (1, "unknown shorthand flag: 'x' in -x".into()));
         assert_eq!(refused("geet a").0, 1);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn environment() {
+    fn environment_variables_set_flags() {
         let set = [("ETCDCTL_ENDPOINTS", "a:1"), ("ETCDCTL_WRITE_OUT", "json"), ("CONCLAVECTL_WRITE_OUT", "table")];
         let cli = cli_in("get a", &set).unwrap();
         assert_eq!((cli.globals.endpoints[0].as_str(), cli.globals.write_out.as_str()), ("a:1", "table"));
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_transaction_know_the_same_flags() {
+    fn transaction_lines_accept_the_same_flags() {
         let line: TxnLine = read_line(&words("put a b --lease=7b --prev-kv")).unwrap();
         let TxnRequest::Put(put) = line.request else { panic!() };
         assert!(put.prev_kv && put.lease == "7b");
@@ -329,7 +329,7 @@ mod tests {
     ];
 
     #[test]
-    fn flags_of_etcdctl() {
+    fn every_etcdctl_flag_exists() {
         let tree = tree();
         for (path, flags) in OF_ETCDCTL {
             let command = path.split_whitespace().fold(&tree, |at, name| at.find_subcommand(name).expect(name));

@@ -50,7 +50,7 @@ mod tests {
     use super::bytes;
 
     #[test]
-    fn sizes() {
+    fn byte_sizes_are_parsed() {
         assert_eq!((bytes("0"), bytes("1000"), bytes("64KiB")), (Ok(0), Ok(1_000), Ok(65_536)));
         assert!(["", "KiB", "1.5GiB", "1 GiB", "-1", "99999999999TiB"].iter().all(|text| bytes(text).is_err()));
     }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_gos() {
+    fn numbers_parse_as_in_go() {
         for (text, value) in [("7", 7), ("-7", -7), ("0x10", 16), ("010", 8), ("1_000", 1000), ("+3", 3), ("0", 0)] {
             assert_eq!(int64(text), Ok(value), "{text}");
         }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_parse_as_in_go() {
         for (text, millis) in [("5s", 5000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("100ms", 100), ("0", 0)] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }

@@ -40,7 +40,7 @@ async fn nobody() -> String {
 }
 
 #[tokio::test]
-async fn out_of_time_names_the_last_reason() {
+async fn a_timeout_reports_the_last_error() {
     let mut client = client(&format!("--endpoints={} --command-timeout=200ms", nobody().await));
     let deadline = client.deadline();
     let fault = client
@@ -54,7 +54,7 @@ async fn out_of_time_names_the_last_reason() {
 }
 
 #[tokio::test]
-async fn the_next_endpoint_is_tried_where_nobody_listens() {
+async fn a_refused_connection_moves_to_the_next_endpoint() {
     let silent = silent().await;
     let mut client = client(&format!("--endpoints={},{silent} --command-timeout=5s", nobody().await));
     let deadline = client.deadline();
@@ -84,7 +84,7 @@ async fn a_write_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_not_sent() {
+async fn oversized_requests_are_not_sent() {
     let mut client = client("--max-request-bytes=10 --endpoints=127.0.0.1:1");
     let deadline = client.deadline();
     let request = pb::PutRequest { key: vec![0; 20].into(), ..Default::default() };
@@ -108,7 +108,7 @@ fn without_flags_there_is_no_tls() {
 }
 
 #[test]
-fn settings_that_make_no_sense_are_refused() {
+fn invalid_settings_are_rejected() {
     for (line, text) in [
         ("--endpoints=localhost", "has no port"),
         ("--cert=a.pem", "KeyFile and CertFile must both be present"),

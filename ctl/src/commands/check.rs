@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_are_etcdctls() {
+    fn results_match_etcdctl() {
         let (text, passed) = verdict(&load(1_500, Duration::from_millis(2)), 150.0);
         let expected = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.002000s\nPASS: Stddev is \
                         0.000000s\nPASS\n";
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn loads_have_two_names() {
+    fn loads_accept_short_and_long_names() {
         assert_eq!(measure(PERF, "xLarge").unwrap(), (15_000.0, 1_000));
         assert_eq!(measure(DATASCALE, "m").unwrap(), (100_000, 200));
         let refused = measure(PERF, "huge").unwrap_err();

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_changed_stays() {
+    fn edits_preserve_other_settings_and_comments() {
         let mut document: DocumentMut = "# mine\n[contexts.a]\nuser = \"x\" # who\n".parse().unwrap();
         let endpoints: Array = ["a:1"].into_iter().collect();
         set(&mut document, "b", vec![("endpoints", Some(endpoints.into()))]).unwrap();

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_differs_is_found() {
+    async fn only_differences_are_reported() {
         let old = vec![kv("a", 2, ""), kv("b", 3, ""), kv("d", 4, ""), kv("e", 5, "")];
         let new = vec![kv("b", 3, ""), kv("c", 7, ""), kv("d", 8, ""), kv("e", 5, ""), kv("f", 9, "")];
         let mut sides = Sides::new(Listed(old.into_iter()), Listed(new.into_iter())).await.unwrap();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_are_two_or_one_and_now() {
+    fn the_second_revision_defaults_to_current() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(revisions(&words("7")).unwrap(), (7, 0));
         assert_eq!(revisions(&words("7 9")).unwrap(), (7, 9));

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_the_same() {
+    fn json_output_includes_the_findings() {
         let mut picture = picture((1..=2).map(|id| seen(id, status(id, 2, 100))).collect());
         let findings = findings(&picture);
         assert!(is_well(&findings), "an even number of voters is no more than a note: {findings:?}");

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_keeps_its_end() {
+    fn text_keeps_its_trailing_newline_state() {
         for (value, in_file) in [("a", "a\n"), ("a\n", "a\n"), ("", ""), ("a\nb", "a\nb\n")] {
             let form = Form::Text { has_newline: value.ends_with('\n') };
             assert_eq!(form.write(value.as_bytes()).unwrap(), in_file.as_bytes());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn hexadecimal_comes_back() {
+    fn hex_round_trips() {
         let value: Vec<u8> = (0..=20).collect();
         let text = Form::Hex.write(&value).unwrap();
         assert!(text.starts_with(b"00 01 02") && text.iter().filter(|byte| **byte == b'\n').count() == 2);

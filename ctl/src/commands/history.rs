@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_for_people_are_short() {
+    fn text_lines_abbreviate_long_values() {
         let look = Look { is_json: false, hex: false, palette: Palette::none() };
         let kv = |value: &str| KeyValue {
             mod_revision: 7,

@@ -70,7 +70,7 @@ mod tests {
     use crate::commands::examine::tests::{picture, seen, status};
 
     #[test]
-    fn three_that_are_well() {
+    fn a_healthy_cluster_is_summarized() {
         let picture = picture((1..=3).map(|id| seen(id, status(id, 2, 100))).collect());
         let screen = screen(&picture, &findings(&picture));
         assert!(screen.starts_with("Cluster c1: 3 members, 3 answer. Leader: m2. Revision: 7."), "{screen}");
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_comes_first() {
+    fn errors_are_listed_before_notes() {
         let mut picture = picture((1..=4).map(|id| seen(id, status(id, 2, 100))).collect());
         picture.members[0].status = Err("connection refused".to_owned());
         let screen = screen(&picture, &findings(&picture));

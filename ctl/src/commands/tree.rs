@@ -179,7 +179,7 @@ mod tests {
     const KEYS: &[&str] = &["a", "a-b", "a/", "a/b/c", "a/b/d", "b"];
 
     #[test]
-    fn branches_hold_what_begins_like_them() {
+    fn branches_group_keys_by_prefix() {
         let expected = "\
 all  6 keys, 60 B
 ├── a  10 B
@@ -195,7 +195,7 @@ all  6 keys, 60 B
     }
 
     #[test]
-    fn what_has_no_line_is_counted() {
+    fn omitted_keys_are_counted() {
         let shallow = "all  6 keys, 60 B\n├── a  10 B\n├── a-b  10 B\n├── a/  3 keys, 30 B\n└── b  10 B\n";
         assert_eq!(tree(KEYS, 1, 1_000), (shallow.to_owned(), false));
         let expected = "\
@@ -211,7 +211,7 @@ all  6 keys, 60 B
     }
 
     #[test]
-    fn a_key_of_separators_alone_does_not_go_deeper_than_anybody_reads() {
+    fn depth_is_bounded_for_a_key_of_separators() {
         let (drawn, _) = tree(&["/".repeat(100_000).as_str()], MAX_DEPTH, 1_000);
         assert_eq!(drawn.lines().count(), 1 + MAX_DEPTH);
     }

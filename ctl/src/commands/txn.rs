@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons() {
+    fn comparisons_are_parsed() {
         let parsed = compare(br#"mod("key1") > "0""#).unwrap();
         assert_eq!((parsed.key.as_ref(), parsed.target_union), (&b"key1"[..], Some(TargetUnion::ModRevision(0))));
         assert_eq!(parsed.result, CompareResult::Greater as i32);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_just_stops_is_refused() {
+    fn an_unterminated_list_is_rejected() {
         assert_eq!(
             list(&mut &b"a\n b \n\nrest\n"[..], |line| Ok(line.to_vec())).unwrap(),
             [b"a".to_vec(), b"b".to_vec()]

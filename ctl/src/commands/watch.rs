@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn lines() {
+    fn interactive_lines_are_parsed() {
         let wish = asked("watch a --rev 7 --prev-kv", &NOTHING).unwrap();
         assert_eq!((wish.key.as_ref(), wish.range_end.len()), (&b"a"[..], 0));
         assert_eq!((wish.revision, wish.prev_kv), (7, true));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_stands_in_for_arguments_and_not_beside_them() {
+    fn environment_keys_replace_or_conflict_with_arguments() {
         let both = Environment { key: Some("a".into()), end: Some("b".into()) };
         let wish = asked("watch --rev=3", &both).unwrap();
         assert_eq!((wish.range_end.as_ref(), wish.revision), (&b"b"[..], 3));

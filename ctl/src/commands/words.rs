@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_quotes() {
+    fn quoted_words_are_split() {
         assert_eq!(words("put  a b"), [b"put".to_vec(), b"a".to_vec(), b"b".to_vec()]);
         assert_eq!(words(r#"put "a b" 'c "d"'"#), [b"put".to_vec(), b"a b".to_vec(), br#"c "d""#.to_vec()]);
         assert_eq!(words(r#""\x00\xff\n\101\u00e9""#), [b"\x00\xff\nA\xc3\xa9".to_vec()]);

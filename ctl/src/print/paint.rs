@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_wants_no_colour_gets_none() {
+    fn colour_can_be_disabled() {
         let said = |text: &str| Some(OsString::from(text));
         assert!(wanted(None, said("xterm")) && wanted(said(""), None));
         assert!(!wanted(said("1"), said("xterm")) && !wanted(None, said("dumb")));

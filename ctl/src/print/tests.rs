@@ -3,14 +3,14 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn quotes_are_gos() {
+fn quoting_matches_go() {
     assert_eq!(quote(b"a\"b\\\n\x00\x7f\xff"), r#""a\"b\\\n\x00\x7f\xff""#);
     assert_eq!(quote("é€😀'".as_bytes()), "\"é€😀'\"");
     assert_eq!(quote("\u{200b}\u{e000}".as_bytes()), r#""\u200b\ue000""#);
 }
 
 #[test]
-fn what_does_not_show_itself_is_quoted() {
+fn unprintable_values_are_quoted() {
     for (bytes, text) in [(&b"a b"[..], "a b"), (b"", "\"\""), (b"a\n", r#""a\n""#), (b"\xff", r#""\xff""#)] {
         assert_eq!(shown(bytes, false), text);
     }
@@ -18,7 +18,7 @@ fn what_does_not_show_itself_is_quoted() {
 }
 
 #[test]
-fn durations_are_gos() {
+fn durations_match_go() {
     for (nanos, text) in [
         (0, "0s"),
         (999, "999ns"),
@@ -34,14 +34,14 @@ fn durations_are_gos() {
 }
 
 #[test]
-fn sizes_are_humanizes() {
+fn sizes_match_go_humanize() {
     for (bytes, text) in [(0, "0 B"), (9, "9 B"), (20_480, "20 kB"), (2_147_483_648, "2.1 GB"), (999_999, "1000 kB")] {
         assert_eq!(humanize(bytes), text);
     }
 }
 
 #[test]
-fn json_is_gos() {
+fn json_matches_go() {
     let kv = conclave_proto::mvccpb::KeyValue { key: "<k>".into(), value: "v".into(), ..Default::default() };
     let response = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
     let mut out = Vec::new();
@@ -53,7 +53,7 @@ fn json_is_gos() {
 }
 
 #[test]
-fn tables_are_tablewriters() {
+fn tables_match_tablewriter() {
     let table = draw(&["ID", "LONG NAME"], &[vec!["8e9e".to_owned(), "x".to_owned()]]);
     let expected = "\
 ┌──────┬───────────┐

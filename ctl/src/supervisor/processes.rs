@@ -73,7 +73,7 @@ mod tests {
     use super::Stat;
 
     #[test]
-    fn a_process_cannot_hide_behind_its_name() {
+    fn stat_parsing_handles_any_process_name() {
         for stat in [&b"18 (sh) S 17 16 12 0 -1 0"[..], b"18 (a) Z 1 \xff) R 17 16 12 0 -1 0"] {
             assert_eq!(Stat::parse(stat), Some(Stat { pid: 18, parent: 17, group: 16, foreground: -1 }));
         }

@@ -22,7 +22,7 @@ fn handing_out(socket: DuplexStream) -> mpsc::UnboundedReceiver<(Incoming, onesh
 }
 
 #[test]
-fn a_call_goes_with_its_stream_or_its_connection() {
+fn a_call_ends_with_its_stream_or_connection() {
     for cut in [false, true] {
         run(async {
             let (near, far) = duplex(1 << 16);
@@ -44,7 +44,7 @@ fn a_call_goes_with_its_stream_or_its_connection() {
 
 /// Each body is larger than both windows, and one that nobody reads stands beside them.
 #[test]
-fn windows_open_however_a_body_goes() {
+fn flow_control_windows_reopen_however_a_body_ends() {
     run(async {
         let (near, far) = duplex(1 << 16);
         let (mut calls, client) = (handing_out(far), client(near, &Builder::new()).await);
@@ -68,7 +68,7 @@ fn windows_open_however_a_body_goes() {
 }
 
 #[test]
-fn a_ping_is_answered_while_a_call_is_not() {
+fn pings_are_acknowledged_during_a_pending_call() {
     run(async {
         let (near, far) = duplex(1 << 16);
         let mut calls = handing_out(far);
@@ -83,7 +83,7 @@ fn a_ping_is_answered_while_a_call_is_not() {
 }
 
 #[test]
-fn who_parts_finishes_what_was_begun() {
+fn graceful_shutdown_finishes_open_calls() {
     run(async {
         let ((near, far), (end, ending), open) = (duplex(1 << 16), oneshot::channel::<()>(), Cell::new(0));
         let serving = serve(far, LIMITS, |request| Box::pin(echo(request)), &open, async { _ = ending.await });
@@ -105,7 +105,7 @@ fn who_parts_finishes_what_was_begun() {
 }
 
 #[test]
-fn who_answers_no_ping_is_given_up() {
+fn an_unacknowledged_ping_closes_the_connection() {
     run(async {
         let (mut near, far) = duplex(1 << 16);
         let (keepalive_interval, keepalive_timeout) = (Some(Duration::from_millis(10)), Duration::from_secs(1));
@@ -126,7 +126,7 @@ fn who_answers_no_ping_is_given_up() {
 }
 
 #[test]
-fn who_takes_no_answers_is_not_heard_until_he_does() {
+fn reading_pauses_until_the_peer_reads_responses() {
     run(async {
         let (near, far) = duplex(1 << 12);
         server(far, LIMITS, echo);

@@ -79,7 +79,7 @@ async fn connection(mut random: ChaCha8Rng) {
 }
 
 #[test]
-fn what_h2_sends_comes_back() {
+fn random_h2_requests_are_echoed() {
     for seed in 0..200 {
         println!("seed {seed}");
         run(connection(ChaCha8Rng::seed_from_u64(seed)));

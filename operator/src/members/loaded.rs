@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_files_counts_for_nothing() {
+    fn partly_loaded_certificates_do_not_count() {
         let at = |door, shown, trusted: &[u8]| {
             let trusted = trusted.iter().map(move |byte| certificate(door, *byte, true));
             std::iter::once(certificate(door, shown, false)).chain(trusted).collect::<Vec<_>>()

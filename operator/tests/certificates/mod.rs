@@ -15,7 +15,7 @@ use world::World;
 const DAY_S: u64 = 24 * 60 * 60;
 
 #[test]
-fn every_name_of_a_member_is_known() {
+fn member_certificates_cover_every_host_name() {
     let mut world = World::new(&json!({ "hosts": ["etcd.example.com", "*.example.org", "2001:DB8::0001"] }));
     world.settle();
     let (client, members) = (world.secret("orders-client"), world.secret("orders-members"));
@@ -46,7 +46,7 @@ fn every_name_of_a_member_is_known() {
 
 /// Whoever speaks as a member can vote, and the server asks for this name.
 #[test]
-fn clients_are_no_members() {
+fn client_certificates_cannot_act_as_members() {
     let mut world = World::new(&json!({}));
     world.settle();
     let name = Names::of(&world.objects.cluster).all_members();
@@ -60,7 +60,7 @@ fn clients_are_no_members() {
 }
 
 #[test]
-fn a_cluster_at_rest_costs_no_write() {
+fn a_settled_cluster_causes_no_writes() {
     let mut world = World::new(&json!({ "hosts": ["::0001"] }));
     assert_eq!(world.settle().len(), 3);
     assert_eq!(world.settle(), [""; 0]);
@@ -75,7 +75,7 @@ fn a_cluster_at_rest_costs_no_write() {
 /// Members load what they are given one after the other, at any time, and everybody speaks to everybody meanwhile. Nothing is kept
 /// between two calls, so an operator that is killed makes no difference.
 #[test]
-fn another_authority_takes_over() {
+fn ca_rotation_preserves_connectivity() {
     let mut world = World::new(&json!({}));
     world.settle();
     world.start_members(3);
@@ -107,7 +107,7 @@ fn another_authority_takes_over() {
 
 /// As all clients have one, with a name that the cluster knows its rights by.
 #[test]
-fn a_user_shows_a_certificate_of_its_own() {
+fn each_user_gets_its_own_certificate() {
     let mut world = World::new(&json!({}));
     world.settle();
     world.start_members(3);
@@ -128,7 +128,7 @@ fn a_user_shows_a_certificate_of_its_own() {
 
 /// Somebody deleted the Secret: its key is gone, and nobody but the operator notices.
 #[test]
-fn an_authority_that_is_lost_is_replaced() {
+fn a_lost_ca_is_replaced() {
     let mut world = World::new(&json!({}));
     world.settle();
     world.start_members(3);
@@ -140,7 +140,7 @@ fn an_authority_that_is_lost_is_replaced() {
 }
 
 #[test]
-fn an_authority_ends_before_its_time_is_over() {
+fn a_ca_is_rotated_before_it_expires() {
     let mut world = World::new(&json!({}));
     world.settle();
     let old = credentials(&world.objects, world.now_s).unwrap().trusted;
@@ -150,7 +150,7 @@ fn an_authority_ends_before_its_time_is_over() {
 }
 
 #[test]
-fn secrets_that_somebody_else_fills() {
+fn user_provided_secrets_are_not_managed() {
     let mut theirs = World::new(&json!({}));
     theirs.settle();
     let named = json!({ "mode": "Secrets", "secrets": { "members": "orders-members", "client": "orders-client" } });
@@ -166,7 +166,7 @@ fn secrets_that_somebody_else_fills() {
 }
 
 #[test]
-fn the_domain_of_a_kubernetes_cluster() {
+fn the_cluster_domain_is_read_from_resolv_conf() {
     let pod = "nameserver 10.96.0.10\nsearch shop.svc.lab.example svc.lab.example lab.example\noptions ndots:5\n";
     assert_eq!(domain(pod), "lab.example");
     assert_eq!(domain("search svc.lab.example.\n"), "lab.example");

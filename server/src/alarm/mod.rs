@@ -11,7 +11,7 @@
 //!   (`state` script `alarms`, simulator).
 //! - There is at most one alarm per type and member; raising it again has no effect (`tests`).
 //! - The table is limited to [`MAX_ALARMS`], because clients can choose arbitrary types and member IDs.
-//! - The encoding round-trips and never changes meaning (`engine` golden keys, `golden`).
+//! - The encoding round-trips and never changes meaning (`engine` golden keys, `alarm_encoding_is_stable`).
 //!
 //! `node` decides when to raise an alarm, `state` which requests to reject, and `api` and `http` report it.
 //! Client-visible behaviour follows etcd's `server/etcdserver/api/v3alarm` and `apply/{capped,corrupt}.go`.

@@ -9,7 +9,7 @@ fn alarm(kind: Kind, member: u64) -> Alarm {
 }
 
 #[test]
-fn one_for_each_type_and_member() {
+fn alarms_are_keyed_by_type_and_member() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     // Neighbouring keys in the column family that are not alarms.
@@ -37,7 +37,7 @@ fn one_for_each_type_and_member() {
 }
 
 #[test]
-fn golden() {
+fn alarm_encoding_is_stable() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     raise(&mut batch, alarm(Kind::NO_SPACE, 258));

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - Every method is covered (`tests::audited::every_method_leaves_a_line`). Permitted read-only calls are logged only
+//! - Every method is covered (`tests::audited::every_method_is_audited`). Permitted read-only calls are logged only
 //!   with `--audit-log-calls=all`.
 //! - No line contains a value, password or token. Only the request fields listed in [`what`] and static error messages
 //!   are written (process test `auth`).

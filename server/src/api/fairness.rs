@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floods_leave_room() {
+    fn flooding_connections_leave_capacity_for_others() {
         for (floods, bytes, each) in [(1, 1, 80), (6, 1, 16), (1, 100, 8)] {
             let (all, mut held) = (Vec::from_iter((0..floods).map(|_| Appetite::default())), Vec::new());
             let free = |held: usize| Load { writes: 100 - held, bytes: 1_000 - held * bytes };

@@ -265,7 +265,7 @@ mod tests {
 
     /// Lease 100 must not be listed once a watcher could have seen its revocation.
     #[test]
-    fn the_view_says_who_is_there() {
+    fn only_leases_in_the_read_view_are_listed() {
         let ids = |ids: &[i64]| ids.iter().copied().map(LeaseId).collect::<Vec<_>>();
         let there = ids(&[1, 2, 3]).into_iter().collect();
         assert_eq!(in_order(ids(&[3, 100, 1]), there), ids(&[3, 1, 2]));

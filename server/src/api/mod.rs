@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - No client input causes a panic or unbounded buffering. Messages are limited to `max_request_bytes` plus 512 KiB,
-//!   and a stream handler runs only while flow control accepts its output (`tests::framing::garbage`, `too_large`).
+//!   and a stream handler runs only while flow control accepts its output (`tests::framing::random_bytes_do_not_panic`, `oversized_messages_are_rejected`).
 //! - A linearizable call reads a view taken after the call arrived (`Handle::linearizable`).
 //! - Potentially long reads run on the bounded pool of [`readers`], never on a runtime, and their results fit the
 //!   memory [`budget`]. This includes short reads that hit a long run of deleted keys (process test `calm`).
@@ -15,7 +15,7 @@
 //! - Passwords are hashed on dedicated threads, and never appear in a response, log or Raft entry.
 //! - Every call reaches the audit log, if it is enabled ([`audit`]).
 //! - Every call is counted once as started and once as handled, even if its client disconnects
-//!   (`services::streams_end`).
+//!   (`services::streams_end_with_the_right_status`).
 //!
 //! # Request path
 //! [`call`] makes grpc-go's checks (method, content type, timeout, path), reads the metadata and the message

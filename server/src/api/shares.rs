@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_user_has_a_share_of_its_own() {
+    fn each_user_has_a_separate_rate_limit() {
         let (shares, began) = (Shares::new(3), Instant::now());
         let take = |user, ms| shares.take(user, began + Duration::from_millis(ms)).is_ok();
         assert_eq!([take("a", 0), take("a", 0), take("a", 0), take("a", 0)], [true, true, true, false]);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_ask_is_forgotten() {
+    fn idle_users_are_evicted() {
         let (shares, began) = (Shares::new(1), Instant::now());
         for n in 0..3 * MANY {
             assert!(shares.take(&n.to_string(), began + Duration::from_millis(n as u64)).is_ok());

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_known_by_its_hash_and_index() {
+    fn a_token_parses_to_its_hash_and_index() {
         let (random, hash) = draw();
         assert_eq!((random.len(), random == draw().0), (LENGTH, false));
         assert_eq!(parse(whole(&random, LogIndex(17)).as_bytes()), Some((hash, LogIndex(17))));

@@ -21,7 +21,7 @@ fn permission(kind: Type, key: &[u8], range_end: &[u8]) -> Permission {
 }
 
 #[test]
-fn golden() {
+fn auth_record_encodings_are_stable() {
     let status = Status { enabled: true, revision: 300, tokens_since: 2 };
     assert_eq!(&encode_status(status)[..], b"\x01\x01\xac\x02\x02");
     assert_eq!(decode_status(b"\x01\x01\xac\x02\x02"), Some(status));
@@ -95,7 +95,7 @@ fn a_range_is_permitted_if_all_its_keys_are() {
 }
 
 #[test]
-fn a_token_lives_as_long_as_it_is_used() {
+fn using_a_token_extends_its_lifetime() {
     let issued = |number: u8| Issued { hash: [number; 32], user: "alice".into(), revision: 5, index: LogIndex(9) };
     let mut tokens = Tokens::new(100);
     tokens.add(issued(1), 0);
@@ -108,7 +108,7 @@ fn a_token_lives_as_long_as_it_is_used() {
 }
 
 #[test]
-fn a_token_ends_with_the_password_it_was_given_for() {
+fn a_password_change_invalidates_tokens() {
     let token = Issued { hash: [0; 32], user: "alice".into(), revision: 5, index: LogIndex(9) };
     let status = Status { enabled: true, revision: 7, tokens_since: 2 };
     let user = |since| User { since, ..User::default() };

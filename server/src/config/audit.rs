@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_audited() {
+    fn audit_flags_are_parsed() {
         assert_eq!(audit(&[]), Ok(None));
         assert_eq!(audit(&["--audit-log-calls=all"]), Ok(None), "nowhere to write it");
         let file = LogOutput::File(PathBuf::from("/a/audit.log"));

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_default_is_guessed() {
+    fn only_the_default_url_gets_the_detected_host() {
         let url = |text: &str| Url::parse(text).expect("a URL");
         let default = "http://localhost:2380";
         let guessed = |advertise: &str, listen: &str| {

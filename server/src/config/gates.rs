@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gates_open() {
+    fn feature_gates_enable_their_settings() {
         assert!(matches!(config(&[]).gates, GateConfig { stop_on_defragment: false, local_address: None, .. }));
         let urls = "--initial-advertise-peer-urls=http://localhost:2380,http://127.0.0.1:2380,http://10.0.0.7:2380";
         let all = config(&["--name=default", "--feature-gates=AllAlpha=true", urls]);

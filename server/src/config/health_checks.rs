@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_be_asked() {
+    fn target_allowlist_matches_addresses() {
         assert_eq!(checks("").expect("the default"), []);
         let allowed = |targets: &str, address: &str| {
             let targets = checks(targets).expect("it can be read");

@@ -76,8 +76,10 @@ Common flags:
 "
     );
     for name in FIRST {
-        let flag =
-            FLAGS.iter().find(|flag| flag.name == *name).expect("they stand in the table (tests::what_is_printed)");
+        let flag = FLAGS
+            .iter()
+            .find(|flag| flag.name == *name)
+            .expect("they stand in the table (tests::help_and_completions_cover_all_flags)");
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');

@@ -5,10 +5,10 @@
 //!
 //! # Invariants
 //!
-//! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_flag_of_etcd`, [`legacy`]). A flag without effect causes a
+//! - Every flag of etcd 3.4 to 3.7 parses (`tests::every_etcd_flag_is_defined`, [`legacy`]). A flag without effect causes a
 //!   warning if it differs from its default.
-//! - Setting both a flag and its variable is an error (`tests::conflict`). A file is the whole configuration, and other
-//!   settings are named in a warning (`tests::files`).
+//! - Setting both a flag and its variable is an error (`tests::a_flag_conflicts_with_its_variable`). A file is the whole configuration, and other
+//!   settings are named in a warning (`tests::a_realistic_config_file_is_loaded`).
 //! - Every flag appears in the help and completions, because all derive from one table ([`flags`]).
 //!
 //! This module does not act on the values or load certificate files (see `tls`).

@@ -57,7 +57,7 @@ const ETCD: &str = "advertise-client-urls auth-token auth-token-ttl auto-compact
     watch-progress-notify-interval";
 
 #[test]
-fn every_flag_of_etcd() {
+fn every_etcd_flag_is_defined() {
     for name in ETCD.split_whitespace() {
         let flag = FLAGS.iter().find(|flag| flag.name == name).unwrap_or_else(|| panic!("{name} is missing"));
         assert!(flag.variable().starts_with("ETCD_"), "{name}");
@@ -67,7 +67,7 @@ fn every_flag_of_etcd() {
 }
 
 #[test]
-fn every_default_parses_and_is_no_reason_to_warn() {
+fn defaults_parse_without_warnings() {
     for flag in FLAGS.iter().filter(|flag| !matches!(flag.name, "version" | "listen-client-urls")) {
         let config = config(&["--name=a", &format!("--{}={}", flag.name, flag.default)][..]);
         assert!(warnings(&config).len() <= usize::from(flag.name == "name"), "{}: {:?}", flag.name, config.notes);
@@ -75,7 +75,7 @@ fn every_default_parses_and_is_no_reason_to_warn() {
 }
 
 #[test]
-fn names() {
+fn defaults_match_etcd() {
     let config = config(&[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
@@ -88,7 +88,7 @@ fn names() {
 }
 
 #[test]
-fn comparing_members() {
+fn corruption_check_flags_are_parsed() {
     assert!(matches!(config(&[]).checks, Checks { initial: false, periodic: Duration::ZERO, compacted: None, .. }));
     let minute = Some(Duration::from_secs(60));
     let gates = |text: &str| config(&[&format!("--feature-gates={text}")]).checks;
@@ -113,7 +113,7 @@ fn comparing_members() {
 }
 
 #[test]
-fn quota_and_automatic_compaction() {
+fn quota_and_compaction_flags_are_parsed() {
     assert_eq!(config(&["--quota-backend-bytes=-1"]).quota_bytes, -1);
     assert_eq!(config(&["--quota-backend-bytes=17179869184"]).quota_bytes, 16 << 30, "there is no most");
     let found = |mode: &str, retention: &str| {
@@ -139,7 +139,7 @@ fn quota_and_automatic_compaction() {
 }
 
 #[test]
-fn the_ways_to_write_a_flag() {
+fn all_go_flag_syntaxes_are_accepted() {
     for arguments in [&["--name=n"][..], &["--name", "n"], &["-name=n"], &["-name", "n"]] {
         let config = config(arguments);
         assert_eq!(config.name, "n");
@@ -152,7 +152,7 @@ fn the_ways_to_write_a_flag() {
 }
 
 #[test]
-fn start_lines_that_cannot_be_read() {
+fn malformed_command_lines_are_rejected() {
     assert_eq!(refusal(&["--foo"]), ("flag provided but not defined: -foo".to_owned(), true));
     assert_eq!(
         refusal(&["--data-dri=x"]),
@@ -181,7 +181,7 @@ fn start_lines_that_cannot_be_read() {
 
 /// As in etcd, errors found after parsing exit with code 1 and print no usage.
 #[test]
-fn words_that_are_not_known() {
+fn unknown_enum_values_fail_without_usage() {
     for (argument, text) in [
         ("--log-format=xml", "unknown log format: xml, supported values json, console"),
         ("--log-level=loud", "unrecognized level: \"loud\""),
@@ -194,7 +194,7 @@ fn words_that_are_not_known() {
 }
 
 #[test]
-fn where_the_log_goes() {
+fn log_output_flags_are_parsed() {
     let outputs = |text: &str| config(&[&format!("--log-outputs={text}")]).log.outputs;
     assert_eq!(outputs("default"), [LogOutput::Stderr]);
     assert_eq!(outputs(""), [LogOutput::Stderr]);
@@ -230,7 +230,7 @@ fn where_the_log_goes() {
 
 /// A realistic file, including obsolete keys from etcd's sample.
 #[test]
-fn files() {
+fn a_realistic_config_file_is_loaded() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("etcd.conf.yml");
     std::fs::write(
@@ -263,7 +263,7 @@ fn files() {
 }
 
 #[test]
-fn files_that_are_refused() {
+fn invalid_config_files_are_rejected() {
     let says = |text: &str, expected: &str| {
         let why = file::parse_text(text).unwrap_err();
         assert_eq!(why, expected, "{text}");
@@ -287,7 +287,7 @@ fn files_that_are_refused() {
 
 /// Any file either parses or is rejected with a reason.
 #[test]
-fn no_file_ends_the_program() {
+fn random_config_files_do_not_panic() {
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
     let pieces = [
@@ -342,13 +342,13 @@ fn no_file_ends_the_program() {
 
 /// etcd accepts and ignores some legacy flags.
 #[test]
-fn flags_of_old() {
+fn legacy_flags_are_ignored_with_a_warning() {
     let config = config(&["--name=a", "--snapshot", "--v=3"]);
     assert_eq!(warnings(&config), ["--snapshot", "--v"]);
 }
 
 #[test]
-fn values_that_are_refused() {
+fn invalid_values_are_rejected() {
     let says = |argument: &str, text: &str| {
         let (refused, usage) = refusal(&[argument]);
         assert!(refused.contains(text), "{argument}: {refused}");
@@ -378,7 +378,7 @@ fn values_that_are_refused() {
 
 /// etcd looks at the initial cluster only when there is no member in the data directory.
 #[test]
-fn what_is_wrong_with_the_initial_cluster_waits() {
+fn initial_cluster_errors_are_deferred() {
     let says = |argument: &str, text: &str| {
         let refused = config(&["--name=default", argument]).initial_cluster.unwrap_err();
         assert!(refused.contains(text), "{argument}: {refused}");
@@ -397,7 +397,7 @@ fn what_is_wrong_with_the_initial_cluster_waits() {
 }
 
 #[test]
-fn modes() {
+fn flags_select_the_start_mode() {
     let mode = |arguments: &[&str]| config(arguments).mode;
     assert_eq!(mode(&[]), Mode::New);
     assert_eq!(mode(&["--initial-cluster-state=existing"]), Mode::Existing);
@@ -425,7 +425,7 @@ fn modes() {
 }
 
 #[test]
-fn patience_with_members_has_a_least() {
+fn peer_timeouts_have_a_minimum() {
     let config = config(&["--raft-read-timeout=1s", "--raft-write-timeout=7s"]);
     assert_eq!((config.raft_read_timeout.as_secs(), config.raft_write_timeout.as_secs()), (5, 7));
 }
@@ -456,7 +456,7 @@ fn other(flag: &Flag) -> String {
 }
 
 #[test]
-fn what_has_no_effect_says_so() {
+fn no_effect_warnings_give_a_reason() {
     for flag in FLAGS {
         let Standing::NoEffect(why) = flag.standing else { continue };
         let argument = format!("--{}={}", flag.name, other(flag));
@@ -467,7 +467,7 @@ fn what_has_no_effect_says_so() {
 }
 
 #[test]
-fn the_environment() {
+fn environment_variables_set_flags() {
     let environment = [
         ("ETCD_NAME", "e"),
         ("ETCD_ON_K8S", "yes"),
@@ -484,7 +484,7 @@ fn the_environment() {
 }
 
 #[test]
-fn limits_of_who_connects() {
+fn client_limits_are_validated() {
     let chosen = config(&["--max-header-bytes=8192", "--max-watchers=3", "--tls-handshake-timeout=1s"]).limits;
     assert_eq!((chosen.header_bytes, chosen.watchers, chosen.handshake), (8_192, 3, Duration::from_secs(1)));
     // Zero is rejected, except where it has a special meaning.
@@ -503,14 +503,14 @@ fn limits_of_who_connects() {
 }
 
 #[test]
-fn conflict() {
+fn a_flag_conflicts_with_its_variable() {
     let error = ask(&["--name=a"], &[("ETCD_NAME", "a")]).unwrap_err();
     assert!(error.text.starts_with("conflicting environment variable is shadowed by corresponding command-line flag"));
     assert!(!error.usage);
 }
 
 #[test]
-fn kubeadm() {
+fn kubeadm_flags_are_accepted() {
     let mut config = config(&[
         "--advertise-client-urls=http://10.0.0.1:2379",
         "--data-dir=/var/lib/etcd",
@@ -531,7 +531,7 @@ fn kubeadm() {
 }
 
 #[test]
-fn how_long_the_log_is_kept() {
+fn log_retention_flags_are_parsed() {
     let usual = config(&[]).raft_log;
     let expected =
         RaftLogConfig { segment_bytes: 64 << 20, keep_bytes: 256 << 20, keep_entries: None, flush_entries: None };
@@ -552,7 +552,7 @@ fn how_long_the_log_is_kept() {
 }
 
 #[test]
-fn go_values() {
+fn values_parse_as_in_go() {
     assert_eq!(value::number("0x10"), Some(16));
     assert_eq!(value::number("010"), Some(8));
     assert_eq!(value::number("1_000"), Some(1000));
@@ -575,7 +575,7 @@ fn go_values() {
 }
 
 #[test]
-fn what_is_printed() {
+fn help_and_completions_cover_all_flags() {
     let first = help("");
     let narrow = first.replace(&program(), "conclave");
     assert!(first.lines().count() <= 40, "one screen, not {} lines", first.lines().count());
@@ -607,7 +607,7 @@ fn what_is_printed() {
 }
 
 #[test]
-fn who_names_the_members() {
+fn discovery_flags_are_validated() {
     assert_eq!(config(&[]).discovery, None);
     let srv = config(&["--discovery-srv=example.com", "--discovery-srv-name=x"]).discovery;
     let domain = SrvDomain { domain: "example.com".to_owned(), service: "x".to_owned() };
@@ -632,7 +632,7 @@ fn who_names_the_members() {
 }
 
 #[test]
-fn listening_without_tls_where_others_can_connect() {
+fn public_listeners_without_tls_are_flagged() {
     let about = |flags: &[&str]| {
         let config = config(&[&["--name=a", "--advertise-client-urls=http://a:1"], flags].concat());
         warnings(&config).iter().map(|about| (*about).to_owned()).collect::<Vec<_>>()
@@ -653,7 +653,7 @@ fn listening_without_tls_where_others_can_connect() {
 }
 
 #[test]
-fn members_speak_the_newest_tls_to_each_other() {
+fn peers_default_to_tls_1_3() {
     let versions = |flags: &[&str]| {
         let tls = config(flags).tls;
         (tls.client.versions, tls.peer.versions)
@@ -663,7 +663,7 @@ fn members_speak_the_newest_tls_to_each_other() {
 }
 
 #[test]
-fn tls_flags_that_contradict_each_other() {
+fn conflicting_tls_flags_are_rejected() {
     let says = |flags: &[&str], text: &str| {
         let (refused, _) = refusal(flags);
         assert!(refused.contains(text), "{flags:?}: {refused}");

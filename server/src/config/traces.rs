@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn where_traces_go() {
+    fn tracing_flags_are_validated() {
         assert_eq!(traces(&["--distributed-tracing-sampling-rate=5"]), Ok(None), "nobody enabled them");
         let usual = TracesConfig {
             address: "localhost:4317".to_owned(),

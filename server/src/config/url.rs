@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets() {
+    fn unix_socket_urls_are_parsed() {
         let socket = |tls, path: &str| Ok(Endpoint::Socket { tls, path: path.into() });
         for (text, expected) in [
             ("unix:///run/a.sock", socket(false, "/run/a.sock")),

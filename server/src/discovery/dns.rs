@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_read() {
+    fn srv_records_are_parsed() {
         let record = |priority, port, target: &str| Record { priority, port, target: target.to_owned() };
         let expected = vec![record(2, 2381, "m1.a.test"), record(1, 2380, "m0.a.test")];
         assert_eq!(parse(&answer(7), 7), Some(Answer::Records(expected)));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage() {
+    fn corrupt_responses_do_not_panic() {
         let mut random = ChaCha8Rng::seed_from_u64(3);
         let mut read = 0;
         for _ in 0..100_000 {
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_s_configuration() {
+    fn resolv_conf_is_parsed() {
         let resolver =
             Resolver::parse("# x\nsearch a.b c\nnameserver 1.2.3.4\nnameserver ::1\nnameserver x\noptions ndots:5\n");
         assert_eq!(resolver.servers, ["1.2.3.4:53".parse().unwrap(), "[::1]:53".parse().unwrap()]);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_answers() {
+    fn lookups_use_search_domains() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();

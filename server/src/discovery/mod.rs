@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - Responses are untrusted. They are parsed within bounds or rejected (`dns::tests::garbage`).
+//! - Responses are untrusted. They are parsed within bounds or rejected (`dns::tests::corrupt_responses_do_not_panic`).
 //! - Every request has a timeout. Only waiting for the registry and the other members is unbounded, and shutdown
 //!   interrupts it.
 //!

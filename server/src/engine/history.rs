@@ -59,7 +59,7 @@ mod tests {
     use crate::types::Sub;
 
     #[test]
-    fn each_family_has_its_bound() {
+    fn each_family_drops_records_by_its_own_bound() {
         let log = |revision| Key::Log { revision: Revision(revision), sub: Sub(0) }.encode();
         let idx = |revision| Key::Idx { key: b"k\0".into(), revision: Revision(revision), sub: Sub(9) }.encode();
         let floor = Revision(300);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_decode_stays() {
+    fn undecodable_records_are_kept() {
         for value in [
             &b""[..],
             b"\x01",

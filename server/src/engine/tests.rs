@@ -40,7 +40,7 @@ fn random_key(rng: &mut impl Rng) -> Vec<u8> {
 }
 
 #[test]
-fn keys_have_these_bytes() {
+fn key_encodings_are_stable() {
     let golden: [(Key<'_>, &[u8]); 20] = [
         (Key::Cur(b"k"), b"k"),
         (log(258, 3), &[0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]),
@@ -70,7 +70,7 @@ fn keys_have_these_bytes() {
 }
 
 #[test]
-fn keys_order_as_their_fields_and_come_back() {
+fn keys_round_trip_and_sort_by_their_fields() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for _ in 0..20_000 {
         let (a, b) = (random_key(&mut rng), random_key(&mut rng));
@@ -87,7 +87,7 @@ fn keys_order_as_their_fields_and_come_back() {
 }
 
 #[test]
-fn bytes_that_are_no_key_are_refused() {
+fn invalid_key_bytes_are_rejected() {
     for (family, bytes) in [
         (Family::Log, &b"short"[..]),
         (Family::Log, &[0xff; 12]),
@@ -213,7 +213,7 @@ fn same(read: &impl Read, model: &Model) -> bool {
 }
 
 #[test]
-fn the_twin_is_a_store_and_crashes_to_a_prefix() {
+fn the_memory_engine_keeps_a_prefix_of_writes_after_a_crash() {
     let mut rollbacks = 0;
     for seed in 0..40 {
         let mut twin = MemoryEngine::new(seed);
@@ -227,7 +227,7 @@ fn the_twin_is_a_store_and_crashes_to_a_prefix() {
 }
 
 #[test]
-fn rocksdb_is_a_store_and_loses_a_suffix_without_a_flush() {
+fn rocksdb_loses_only_an_unflushed_suffix_after_a_crash() {
     for seed in 0..3 {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().to_owned();
@@ -296,7 +296,7 @@ fn survivors(engine: &Engine) -> (Vec<i64>, Vec<i64>, Vec<i64>) {
 }
 
 #[test]
-fn history_goes_up_to_the_floor_and_no_further() {
+fn history_is_dropped_only_up_to_the_floor() {
     let folder = tempfile::tempdir().unwrap();
     for engine in [Engine::memory(), Engine::open(folder.path(), &small()).unwrap()] {
         write_history(&engine);
@@ -322,7 +322,7 @@ fn dropped_history_stays_dropped_in_a_crash() {
 }
 
 #[test]
-fn what_is_persisted_is_what_was_flushed() {
+fn flushed_values_are_reported_as_persisted() {
     let folder = tempfile::tempdir().unwrap();
     for engine in [Engine::from(MemoryEngine::new(3)), Engine::open(folder.path(), &small()).unwrap()] {
         let put = |value: &'static [u8]| {
@@ -340,7 +340,7 @@ fn what_is_persisted_is_what_was_flushed() {
 }
 
 #[test]
-fn a_store_in_use_says_so() {
+fn opening_a_store_in_use_fails() {
     let folder = tempfile::tempdir().unwrap();
     let _held = Engine::open(folder.path(), &small()).unwrap();
     let error = Engine::open(folder.path(), &small()).err().expect("two processes must not share a store");

@@ -22,7 +22,7 @@ use crate::{
 
 /// Uses leaves with the most waste, and enough of them that branches are written early.
 #[test]
-fn trees_fit_what_was_announced() {
+fn trees_fit_their_announced_size() {
     for (count, key, value) in
         [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601)]
     {
@@ -63,7 +63,7 @@ fn lived() -> (Engine, Vec<u8>) {
 }
 
 #[test]
-fn what_goes_out_comes_in() {
+fn export_and_import_round_trip() {
     let (before, file) = lived();
     let after = import(&file, false).unwrap();
     assert_eq!(lease::get(&after.view(), LeaseId(-7)).unwrap().ttl_ms, 2_000);
@@ -89,7 +89,7 @@ fn damage_never_panics() {
 }
 
 #[test]
-fn what_makes_no_state_is_named() {
+fn invalid_contents_return_clear_errors() {
     let deletion = |revision| {
         vec![(
             schema::encode_place(Revision(revision), crate::types::Sub(0), mvcc::Kind::Delete),

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_values_end() {
+    fn json_value_boundaries_are_found() {
         for (body, values) in [
             (r#"{"a": {"b": "}\""}} {}[1]"#, &[r#"{"a": {"b": "}\""}}"#, " {}", "[1]"][..]),
             ("5 null\n\"a b\"7", &["5 ", "null\n", "\"a b\""]),

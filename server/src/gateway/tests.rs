@@ -52,7 +52,7 @@ fn written(path: &str, message: &impl Message) -> Value {
 /// The list was printed by `tests/peers/descriptors` from the annotations of etcd 3.7.1:
 /// `$(scripts/peers.sh)/descriptors routes > server/src/gateway/golden/routes`.
 #[test]
-fn every_route_of_etcd() {
+fn routes_match_etcd() {
     let theirs: BTreeSet<_> = include_str!("golden/routes").lines().map(str::to_owned).collect();
     let routes = Routes::load();
     let line = |route: &super::Route| format!("/v3/{} {}.{}", route.path, route.method.service(), route.method.name());
@@ -66,7 +66,7 @@ fn every_route_of_etcd() {
 }
 
 #[test]
-fn requests_in_json() {
+fn json_requests_decode_to_protobuf() {
     let range = pb::RangeRequest {
         key: "a".into(),
         limit: 5,
@@ -91,7 +91,7 @@ fn requests_in_json() {
 }
 
 #[test]
-fn values_one_after_the_other() {
+fn concatenated_json_values_form_a_stream() {
     let path = "/v3/lease/keepalive";
     let renew = |id| framed(&pb::LeaseKeepAliveRequest { id });
     let body = b"{\"ID\": 1}{\"ID\": \"2\"}\n {} \n";
@@ -108,7 +108,7 @@ fn values_one_after_the_other() {
 }
 
 #[test]
-fn answers_in_json() {
+fn responses_encode_to_json() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, revision: 1 << 60, ..Default::default() };
     let kv = conclave_proto::mvccpb::KeyValue {
         key: Bytes::from_static(&[0xfb, 0xff]),
@@ -135,7 +135,7 @@ fn answers_in_json() {
 
 /// Any body is either parsed or rejected.
 #[test]
-fn bodies_changed_at_random() {
+fn mutated_bodies_are_parsed_or_rejected() {
     let bodies = [
         (
             "/v3/kv/txn",
@@ -182,7 +182,7 @@ fn bodies_changed_at_random() {
 
 /// grpc-gateway's `HTTPStatusFromCode`, by the numbers of the codes.
 #[test]
-fn statuses() {
+fn http_statuses_match_grpc_gateway() {
     let expected = [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
     assert_eq!(Code::ALL.map(|code| http_status(code).as_u16()), expected);
 }

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_without_ports() {
+    fn ports_are_stripped_from_hosts() {
         for (host, name) in [
             ("a:1", "a"),
             ("a", "a"),

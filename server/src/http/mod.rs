@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Every probe responds within [`READ_TIMEOUT`], whatever the member's state.
-//! - Only GET is served; other methods are rejected with `Allow` (`tests::only_get`).
+//! - Only GET is served; other methods are rejected with `Allow` (`tests::only_get_is_allowed`).
 //!
 //! `gateway` serves the JSON API under `/v3/`. Go's `/debug/pprof/` is partly implemented by [`profile`].
 

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_works_is_seen() {
+    fn a_busy_thread_appears_in_the_profile() {
         let before = cpu_by_thread();
         let worked = std::thread::Builder::new().name("busy-bee".to_owned()).spawn(|| {
             let begun = std::time::Instant::now();

@@ -11,7 +11,7 @@ use crate::{
 };
 
 #[test]
-fn paths_of_probes() {
+fn probe_paths_are_parsed() {
     for known in ["livez", "readyz", "livez/serializable_read", "readyz/non_learner", "readyz/data_corruption"] {
         assert!(Selection::parse(known).is_some(), "{known}");
     }
@@ -70,7 +70,7 @@ fn ok(body: &str) -> (u16, String) {
 }
 
 #[test]
-fn bodies_are_those_of_etcd() {
+fn response_bodies_match_etcd() {
     on_a_member(async |http| {
         let version = ok("{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
         assert_eq!(get(http, "/version").await, version);
@@ -99,7 +99,7 @@ fn every_page_is_documented() {
 }
 
 #[test]
-fn only_get() {
+fn only_get_is_allowed() {
     on_a_member(async |http| {
         for path in ["/version", "/health", "/livez", "/readyz/non_learner", "/metrics", "/debug/vars"] {
             let response = ask(http, Method::POST, Face::Client, path).await;
@@ -113,7 +113,7 @@ fn only_get() {
 }
 
 #[test]
-fn pages_and_names_from_elsewhere() {
+fn host_and_origin_allowlists_are_enforced() {
     on_a_member(async |http| {
         let ask = async |http: &Http, method, host: &str, origin: &str, face| {
             let request =
@@ -149,7 +149,7 @@ fn pages_and_names_from_elsewhere() {
 }
 
 #[test]
-fn members_compare_themselves() {
+fn peers_can_request_the_kv_hash() {
     on_a_member(async |http| {
         let ask = async |path| {
             let response = ask(http, Method::GET, Face::Peer, path).await;
@@ -172,7 +172,7 @@ fn members_compare_themselves() {
 }
 
 #[test]
-fn metrics_that_dashboards_need() {
+fn dashboard_metrics_are_exported() {
     on_a_member(async |http| {
         let _ = get(http, "/readyz").await;
         let (status, text) = get(http, "/metrics").await;

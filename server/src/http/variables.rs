@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_in_the_start_line() {
+    fn command_line_passwords_are_redacted() {
         let line = "conclave --name=a --discovery-password=p -discovery-password p --discovery-user u:p --discovery-user=u:p -b";
         let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
         let expected = "conclave --name=a --discovery-password=... -discovery-password ... --discovery-user ... \

@@ -9,8 +9,8 @@
 //! # Invariants
 //!
 //! - The directory of a running member cannot be inspected, because [`Stopped::open`] takes the same lock
-//!   (`tests::a_folder_in_use_is_refused`).
-//! - Nothing is written (`tests::looking_changes_nothing` compares every byte).
+//!   (`tests::a_directory_in_use_is_rejected`).
+//! - Nothing is written (`tests::inspection_does_not_modify_the_directory` compares every byte).
 //! - Data is decoded by the same code as at start-up (`log::examine`, `Engine::open_to_look`).
 
 use std::{path::Path, sync::Arc};

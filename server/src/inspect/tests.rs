@@ -63,7 +63,7 @@ fn everything(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn looking_changes_nothing() {
+fn inspection_does_not_modify_the_directory() {
     let folder = folder();
     let before = everything(folder.path());
     let notes = tempfile::tempdir().unwrap();
@@ -90,7 +90,7 @@ fn looking_changes_nothing() {
 }
 
 #[test]
-fn a_folder_in_use_is_refused() {
+fn a_directory_in_use_is_rejected() {
     let folder = folder();
     let path = folder.path().join("data");
     let running = DataDir::open(&path).unwrap();
@@ -100,7 +100,7 @@ fn a_folder_in_use_is_refused() {
 }
 
 #[test]
-fn what_is_no_folder_of_a_member_is_not_made_one() {
+fn a_missing_or_empty_directory_is_not_initialized() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nothing");
     assert!(Stopped::open(&path).is_err());

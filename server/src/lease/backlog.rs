@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_as_small_as_keeps_the_pace() {
+    fn batches_are_the_smallest_that_sustain_the_target_rate() {
         // Shared by all cases, to check that idle time between backlogs does not count as lag.
         let mut backlog = Backlog::default();
         for (minute, (command_us, within_ms, at_most)) in (1..).zip([
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_do_not_grow_where_applying_is_the_limit() {
+    fn batches_do_not_grow_when_apply_is_the_bottleneck() {
         // First cheap leases at the target rate, then a slow CPU, then leases with 100 keys each.
         let (mut backlog, mut us) = (Backlog::default(), 0);
         for (lease_us, idle_us) in [(10, 590), (35, 40), (2_000, 1_000)] {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_sync_changes_little() {
+    fn one_slow_sync_barely_changes_the_batch_size() {
         let mut backlog = Backlog::default();
         backlog.took(FEW_HANDED_OUT, true, 0);
         assert_eq!([1, 30, 250].map(|now_ms| backlog.piece(now_ms)), [32, 57, MOST]);

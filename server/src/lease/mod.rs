@@ -19,8 +19,8 @@
 //!   `node::tests::leases`, simulator). A new leader resumes from the checkpoint, so a renewal is acknowledged only
 //!   once the checkpoint is cleared ([`Expiry::is_settled`]).
 //! - Even across leader changes, a lease overruns by at most half its TTL or five minutes, whichever is less, plus an
-//!   election timeout (`left_is_remembered`).
-//! - Mass expiry does not stall writes, because few expiries are in flight at a time (`few_are_on_their_way`,
+//!   election timeout (`remaining_ttl_is_checkpointed`).
+//! - Mass expiry does not stall writes, because few expiries are in flight at a time (`in_flight_expiries_are_bounded`,
 //!   `backlog`).
 //! - An expiry applies to one grant, not to a later lease with the same ID (`state` script `leases`, simulator with
 //!   reused IDs).

@@ -32,7 +32,7 @@ fn ttl_is_clamped_as_etcd_does() {
 }
 
 #[test]
-fn golden() {
+fn lease_encoding_is_stable() {
     let grant = Grant { ttl_ms: 60_000, index: LogIndex(300) };
     let (whole, half) = (Standing { grant, left_ms: None }, Standing { grant, left_ms: Some(30_000) });
     assert_eq!(&table::encode(whole)[..], b"\x01\xe0\xd4\x03\xac\x02");
@@ -47,7 +47,7 @@ fn golden() {
 }
 
 #[test]
-fn keys_of_one_lease_are_apart_from_its_neighbours() {
+fn adjacent_leases_keep_separate_keys() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     for id in [i64::MIN, -1, 1, 2, i64::MAX] {
@@ -152,7 +152,7 @@ fn expiry_agrees_with_a_naive_model() {
 }
 
 #[test]
-fn few_are_on_their_way() {
+fn in_flight_expiries_are_bounded() {
     let mut expiry = Expiry::new();
     expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
     assert_eq!(expiry.take_expired(4_999, usize::MAX), []);
@@ -168,7 +168,7 @@ fn few_are_on_their_way() {
 }
 
 #[test]
-fn behind_the_pace_two_commands_are_on_their_way_and_never_three() {
+fn a_backlog_allows_at_most_two_batches_in_flight() {
     let mut expiry = Expiry::new();
     expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
     let pieces = [5_000, 5_003, 5_004, 5_005, 6_000].map(|now_ms| expiry.take_piece(now_ms));
@@ -178,7 +178,7 @@ fn behind_the_pace_two_commands_are_on_their_way_and_never_three() {
 }
 
 #[test]
-fn the_end_of_many_is_foreseen() {
+fn mass_expiry_is_predicted() {
     let foreseen = |leases: usize, renewed: bool| {
         let (mut expiry, ids) = (Expiry::new(), (1..=leases as i64).map(LeaseId));
         expiry.promote(ids.clone().map(|id| (id, whole(4_000))), 0, 0, 0);
@@ -198,7 +198,7 @@ fn the_end_of_many_is_foreseen() {
 }
 
 #[test]
-fn left_is_remembered() {
+fn remaining_ttl_is_checkpointed() {
     let (id, ttl_ms) = (LeaseId(1), 100_000);
     let mut expiry = Expiry::new();
     expiry.promote([(id, whole(ttl_ms))].into_iter(), 0, 0, 500);
@@ -232,7 +232,7 @@ fn left_is_remembered() {
 /// A member acknowledges a renewal, restarts, and becomes leader before it reapplies the entry that clears the
 /// checkpoint. The lease must not expire early (simulator seed 20620).
 #[test]
-fn a_note_that_an_earlier_leader_took_back_is_no_longer_counted_on() {
+fn a_checkpoint_cleared_by_an_earlier_leader_is_not_used() {
     let (id, ttl_ms) = (LeaseId(1), 2_000);
     let mut expiry = Expiry::new();
     let standing = Standing { grant: lasting(ttl_ms), left_ms: Some(300) };
@@ -297,7 +297,7 @@ impl Noting {
 }
 
 #[test]
-fn no_lease_runs_out_early_whatever_was_noted() {
+fn checkpoints_never_cause_early_expiry() {
     let (mut expired, mut taken_back, mut counted_on) = (0, 0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -350,7 +350,7 @@ fn no_lease_runs_out_early_whatever_was_noted() {
 }
 
 #[test]
-fn who_does_not_lead_knows_nothing() {
+fn a_follower_tracks_no_deadlines() {
     let mut expiry = Expiry::new();
     expiry.granted(LeaseId(1), lasting(5_000), 0);
     expiry.revoked(LeaseId(1));
@@ -362,7 +362,7 @@ fn who_does_not_lead_knows_nothing() {
 }
 
 #[test]
-fn a_stream_that_broke_hastens_its_session_alone() {
+fn a_broken_stream_shortens_only_its_own_session() {
     let (mut expiry, id) = (Expiry::new(), LeaseId(1));
     expiry.promote(std::iter::empty(), 0, 0, 0);
     expiry.granted(id, lasting(5_000), 0);
@@ -383,7 +383,7 @@ fn a_stream_that_broke_hastens_its_session_alone() {
 
 /// The previous leader may have renewed the lease on a later stream, which this leader sees only at the next renewal.
 #[test]
-fn what_an_earlier_leader_promised_is_kept() {
+fn an_earlier_leaders_renewal_is_honoured() {
     let (mut expiry, id) = (Expiry::new(), LeaseId(1));
     expiry.promote(std::iter::once((id, whole(5_000))), 10_000, 2_000, 0);
     // A long-delayed renewal from the older stream.

@@ -11,11 +11,11 @@
 //!
 //! # Invariants
 //!
-//! - IDs equal etcd's (`ids_are_etcds`, with values from etcd 3.7.1). Clients compare the IDs in headers, so the same
+//! - IDs equal etcd's (`ids_match_etcd`, with values from etcd 3.7.1). Clients compare the IDs in headers, so the same
 //!   flags must give the same IDs.
-//! - A stored member reads back as written, and the encoding is stable (`golden`).
+//! - A stored member reads back as written, and the encoding is stable (`member_encoding_is_stable`).
 //! - Only apply modifies the table, in the batch of the entry that changes it.
-//! - A removed ID is never reused: it stays in the table, marked as removed (`a_removed_id_stays`).
+//! - A removed ID is never reused: it stays in the table, marked as removed (`removed_ids_are_remembered`).
 //! - A member added at run time is bound to the first data directory that claims it. Any other is permanently rejected
 //!   (`state` script `members`).
 

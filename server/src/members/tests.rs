@@ -13,7 +13,7 @@ fn urls(list: &[&str]) -> Vec<String> {
 
 /// Values printed by `etcdctl member list -w json` of etcd 3.7.1, started with these URLs and tokens.
 #[test]
-fn ids_are_etcds() {
+fn ids_match_etcd() {
     let one = member_id(&urls(&["http://127.0.0.1:39280"]), "tok1");
     assert_eq!(one, MemberId(7_520_964_532_626_584_595));
     assert_eq!(cluster_id(&[one]), ClusterId(1_327_232_331_235_423_213));
@@ -41,7 +41,7 @@ fn example() -> Member {
 }
 
 #[test]
-fn golden() {
+fn member_encoding_is_stable() {
     let bytes = table::encode(&example());
     assert_eq!(&bytes[..], b"\x01\x01\x02m1\x02\x0ahttp://p:1\x0ahttp://q:1\x01\x0ahttp://c:1");
     assert_eq!(table::decode(example().id, &bytes), Some(table::Stored::Member(example())));
@@ -60,7 +60,7 @@ fn golden() {
 
 /// Decoding arbitrary bytes returns a member or `None`, and never allocates based on a corrupt length.
 #[test]
-fn rot_is_seen() {
+fn corrupt_records_are_rejected() {
     let bytes = table::encode(&example());
     for cut in 0..bytes.len() {
         assert_eq!(table::decode(example().id, &bytes[..cut]), None);
@@ -88,14 +88,14 @@ fn table_lists_by_id() {
 /// etcd 3.7.1 derives the ID for `etcdctl member add` by the same rule. `etcdctl` in the test crate compares with a
 /// running etcd.
 #[test]
-fn an_added_id_depends_on_the_second() {
+fn an_added_id_depends_on_the_timestamp() {
     let peer = urls(&["http://127.0.0.1:39280"]);
     assert_eq!(added_id(&peer, 1_790_000_000), member_id(&peer, "1790000000"));
     assert_ne!(added_id(&peer, 1_790_000_000), added_id(&peer, 1_790_000_001));
 }
 
 #[test]
-fn a_removed_id_stays() {
+fn removed_ids_are_remembered() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     put(&mut batch, &example());
@@ -116,7 +116,7 @@ fn voter(id: u64, started: bool) -> Member {
 
 /// Expected results of etcd's `IsReadyTo…` functions.
 #[test]
-fn strict_rules_are_etcds() {
+fn strict_reconfiguration_rules_match_etcd() {
     let all =
         |started: &[bool]| -> Vec<Member> { (1..).zip(started).map(|(id, started)| voter(id, *started)).collect() };
     let cases: [(&[bool], bool, bool, bool); 7] = [

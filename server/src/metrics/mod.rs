@@ -8,7 +8,7 @@
 //! - A [`Counter`] has one writer, so an add is a load and a store and loses no update. Only rare events, such as audit
 //!   log lines, are counted from any thread.
 //! - The output is valid Prometheus text: one HELP and one TYPE per family, followed by its samples
-//!   (`tests::text_format`).
+//!   (`tests::output_uses_the_prometheus_text_format`).
 //! - Label values come from fixed sets, so the number of series is bounded.
 
 mod audit;

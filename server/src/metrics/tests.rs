@@ -2,7 +2,7 @@ use super::{Calls, Kind, Text, process::Stat};
 use crate::error::Code;
 
 #[test]
-fn text_format() {
+fn output_uses_the_prometheus_text_format() {
     let mut text = Text::new();
     text.single("a_total", Kind::Counter, "All a.", 7);
     text.family("b", Kind::Gauge, "Some b.");
@@ -36,7 +36,7 @@ fn calls_are_counted_by_method_and_code() {
 }
 
 #[test]
-fn a_program_name_with_parentheses() {
+fn stat_parsing_handles_parentheses_in_the_name() {
     let mut stat = "12 (a ) b) R".to_owned();
     for field in 4..=30 {
         stat.push_str(&format!(" {field}"));

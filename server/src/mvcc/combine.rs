@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn combined_is_the_same_as_one_after_the_other() {
+    fn a_combined_crc_equals_the_sequential_crc() {
         let bytes: Vec<u8> = (0..70_000_u32).map(|i| (i.wrapping_mul(i) >> 7) as u8).collect();
         for cut in [0, 1, 2, 3, 7, 8, 9, 255, 256, 257, 4095, 65_535, 65_536, 69_999, 70_000] {
             let (first, second) = bytes.split_at(cut);

@@ -69,7 +69,7 @@ fn equals_the_model_on_rocksdb() {
 
 /// The engine identifies compacted history from the encoding that this module writes.
 #[test]
-fn history_that_is_let_go_goes() {
+fn compacted_history_is_removed() {
     let folder = tempfile::tempdir().expect("a folder");
     for engine in [Engine::memory(), Engine::open(folder.path(), &EngineOptions::default()).expect("a new store")] {
         let mut world = World::new(engine, 0);
@@ -95,7 +95,7 @@ fn history_that_is_let_go_goes() {
 /// Expected values come from etcd 3.7.1 for the same requests. It was restarted after each compaction to clear its hash
 /// cache.
 #[test]
-fn hashes_are_those_of_etcd() {
+fn hashes_match_etcd() {
     let put = |key: &str, value: &str, lease| Op::Put(key.into(), value.into(), lease);
     let delete = |key: &'static str, end: &'static str| Op::Delete(KeyRange::parse(&key.into(), &end.into()));
     let mut world = World::new(Engine::memory(), 0);
@@ -146,7 +146,7 @@ fn hashes_are_those_of_etcd() {
 
 /// Uses thousands of keys, so that count buckets are split and merged constantly.
 #[test]
-fn counts_equal_a_walk() {
+fn counts_match_a_full_scan() {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let engine = Engine::memory();
     let mut keys: BTreeSet<Bytes> = BTreeSet::new();
@@ -199,7 +199,7 @@ fn counts_equal_a_walk() {
 
 /// Seeking the left neighbour would get ever slower as keys are deleted in order.
 #[test]
-fn a_small_piece_joins_the_next_one_or_takes_from_it() {
+fn a_small_bucket_merges_with_or_borrows_from_the_next() {
     // In the last case the deletion extends into the next bucket.
     for (keys, deleted, left) in [
         (1_510, 500..900, &[500, 610][..]),
@@ -256,7 +256,7 @@ fn pieces(engine: &Engine) -> Vec<u64> {
 
 /// Writes a put, a large deletion and a put as one revision in chunks. A crash after any chunk gives the same result.
 #[test]
-fn a_revision_in_pieces_ends_the_same_wherever_it_crashed() {
+fn a_chunked_revision_resumes_after_any_crash() {
     const KEYS: u32 = 70;
     let filled = || {
         let engine = Engine::memory();
@@ -318,7 +318,7 @@ fn engine_has(read: &impl Read, key: &[u8]) -> bool {
 }
 
 #[test]
-fn a_piece_of_a_deletion_is_bounded_by_keys_too() {
+fn a_deletion_chunk_has_a_key_limit() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     let mut changes = Changes::new(&mut batch, Revision(2), Sub(0));
@@ -333,7 +333,7 @@ fn a_piece_of_a_deletion_is_bounded_by_keys_too() {
 }
 
 #[test]
-fn a_compaction_is_refused_as_etcd_refuses_it() {
+fn compaction_errors_match_etcd() {
     let fresh = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
     let once = compact(fresh, Revision(0)).expect("accepted once");
     assert_eq!(once.compacted, Revision(0));
@@ -365,7 +365,7 @@ fn revisions_outside_of_history_are_refused() {
 
 /// A view that was taken before a compaction, read after its history is gone.
 #[test]
-fn a_read_that_lost_the_race_with_a_compaction_says_so() {
+fn a_read_overtaken_by_compaction_returns_compacted() {
     let mut world = World::new(Engine::memory(), 0);
     for value in ["1", "2", "3"] {
         world.revision(&[Op::Put("a".into(), value.into(), 0), Op::Put("b".into(), value.into(), 0)]);
@@ -450,7 +450,7 @@ fn the_feed_notices_gaps() {
 
 /// A small limit buffers few rows but still gives the correct result.
 #[test]
-fn the_oldest_of_many_is_found_among_all() {
+fn a_sorted_range_with_a_limit_considers_all_keys() {
     let engine = Engine::memory();
     let mut at = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
     let mut numbers: Vec<u32> = (0..400).collect();
@@ -481,7 +481,7 @@ fn the_oldest_of_many_is_found_among_all() {
 }
 
 #[test]
-fn a_walk_stops_where_it_is_told() {
+fn a_walk_stops_on_break() {
     let mut world = World::new(Engine::memory(), 0);
     for key in ["a", "b", "c"] {
         world.revision(&[Op::Put(key.into(), "1".into(), 0)]);
@@ -500,7 +500,7 @@ fn a_walk_stops_where_it_is_told() {
 }
 
 #[test]
-fn ranges_are_parsed_as_etcd_spells_them() {
+fn ranges_parse_as_in_etcd() {
     let parse = |key: &'static [u8], end: &'static [u8]| KeyRange::parse(&key.into(), &end.into());
     assert_eq!(parse(b"a", b""), KeyRange::One("a".into()));
     assert_eq!(parse(b"a", b"\0"), KeyRange::From("a".into()));
@@ -512,7 +512,7 @@ fn ranges_are_parsed_as_etcd_spells_them() {
 }
 
 #[test]
-fn a_single_revision_that_is_gone_is_not_taken_for_an_empty_one() {
+fn a_missing_revision_is_not_treated_as_empty() {
     let mut visit = |_, _, _: &[u8]| std::ops::ControlFlow::Continue(());
     assert!(super::feed::walk(&Engine::memory().view(), Revision(2), Revision(2), &mut visit).is_err());
 }
@@ -526,7 +526,7 @@ fn a_number_of_65_bits_is_refused() {
 
 /// After any history, an exported and reimported key space returns the same results.
 #[test]
-fn equals_the_model_after_it_was_retold() {
+fn equals_the_model_after_export_and_import() {
     for seed in 0..40 {
         let mut world = World::new(Engine::memory(), seed);
         (0..60).for_each(|_| world.step());

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn current_version_bytes() {
+    fn current_version_encoding_is_stable() {
         let bytes = stored(b"hi").encode();
         assert_eq!(
             &bytes[..],
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn change_bytes() {
+    fn change_encoding_is_stable() {
         let new = New { create: Revision(2), version: 8, lease: LeaseId(5), value: b"new" };
         let before = Stored { lease: LeaseId::NONE, ..stored(b"old") };
         let cases: [(Record<'_>, &[u8]); 4] = [
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn number_bytes() {
+    fn number_encoding_is_stable() {
         assert_eq!(&encode_gone(Revision(300))[..], b"\x01\xac\x02");
         assert_eq!(decode_gone(b"\x01\xac\x02"), Revision(300));
         assert_eq!(&encode_count(0)[..], b"\x01\x00");
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn varints_use_the_length_that_was_foreseen() {
+    fn varint_len_matches_the_encoding() {
         for shift in 0..64 {
             for number in [1_u64 << shift, (1_u64 << shift) - 1, u64::MAX >> shift] {
                 let mut out = Vec::new();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_or_is_of_another_layout_is_refused() {
+    fn truncated_values_and_unknown_layouts_are_rejected() {
         let new = New { create: Revision(2), version: 8, lease: LeaseId(5), value: b"" };
         let record = Record { key: b"key", new: Some(new), before: Some(stored(b"")) }.encode();
         for cut in 0..record.len() {

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_must_be_left() {
+    fn stopping_or_removing_must_leave_a_quorum() {
         let three = progress(vec![member(1, 5_000, true), member(2, 5_000, true), member(3, 4_500, true)]);
         for id in [1, 2, 3] {
             assert_eq!(three.can_remove(MemberId(id)).against, None);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_is_for_who_is_there() {
+    fn only_a_healthy_caught_up_voter_may_lead() {
         let (learner, behind) = (MemberProgress { voter: false, ..member(4, 5_000, true) }, member(3, 4_000, true));
         let survey = progress(vec![member(1, 5_000, true), member(2, 5_000, false), behind, learner]);
         let asked = [1, 2, 3, 4, 5].map(|id| survey.may_lead(MemberId(id)));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_stays_and_learners_do_not_count() {
+    fn the_last_voter_cannot_be_removed_despite_learners() {
         let learner = MemberProgress { voter: false, ..member(2, 0, false) };
         let one = progress(vec![member(1, 5_000, true), learner]);
         assert!(one.can_remove(MemberId(1)).against.is_some() && one.can_stop(MemberId(1)).against.is_some());

@@ -136,7 +136,7 @@ mod tests {
     const ONE: Option<(MemberId, Term)> = Some((MemberId(1), Term(1)));
 
     #[test]
-    fn a_question_is_asked_again_of_a_new_leader_and_after_a_silence() {
+    fn requests_are_resent_after_a_leader_change_or_timeout() {
         let mut asks = Asks::new(7_000, 500);
         asks.add(0, vec![ask(1)]);
         assert_eq!(tickets(asks.due(0, None)), [], "nobody to ask");
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_answer_does_not_count() {
+    fn a_stale_response_is_ignored() {
         let mut asks = Asks::new(7_000, 500);
         asks.add(0, vec![ask(1)]);
         assert_eq!(tickets(asks.due(0, ONE)), [(1, 1)]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_holds_so_many_and_the_rest_follows() {
+    fn excess_requests_go_in_the_next_message() {
         let mut asks = Asks::new(7_000, 500);
         let count = MAX_ASKS as u64 + 3;
         asks.add(0, (1..=count).map(ask).collect());

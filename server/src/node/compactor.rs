@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn by_time() {
+    fn periodic_mode_keeps_the_retention_window() {
         let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
         // 10 min: sample every minute, and compact every 10 min to the sample from 10 min earlier.
         assert_eq!(run(minutes(10), 1_900, |_| true), [(600, 1), (1_200, 541), (1_800, 1_141)]);
@@ -126,21 +126,21 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_knows_what_was() {
+    fn a_new_leader_uses_samples_taken_as_a_follower() {
         let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
         let found = run(minutes(10), 1_000, |second| second > 700);
         assert_eq!(found, [(720, 61)], "to what was noted ten minutes before");
     }
 
     #[test]
-    fn by_revisions() {
+    fn revision_mode_keeps_the_latest_revisions() {
         let mode = AutoCompaction::Revisions { retention: 100 };
         assert_eq!(run(mode, 700, |_| true), [(300, 201), (600, 501)]);
         assert_eq!(run(AutoCompaction::Revisions { retention: 1_000 }, 700, |_| true), []);
     }
 
     #[test]
-    fn what_does_not_happen_is_tried_again() {
+    fn a_failed_compaction_is_retried() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic { retention_ms: 10_000 });
         let at = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
         let found: Vec<_> = (0..14).filter_map(|s| compactor.look(s * 1_000, at(s.cast_signed() + 1), true)).collect();

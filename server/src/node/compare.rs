@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_that_agrees_puts_a_member_in_the_wrong() {
+    fn only_an_agreeing_majority_marks_a_member_as_diverged() {
         let (with, behind, restarted) = (|seventh| digests(2, 12, seventh), || digests(0, 8, 1), || digests(8, 12, 1));
         assert_eq!(found([with(1), with(2)]), (Some(Found::Same), None, true));
         assert_eq!(found([with(1), behind()]), (Some(Found::Same), None, false));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn no_sum_spans_what_was_not_applied_here() {
+    fn sums_cover_only_locally_applied_entries() {
         let mut all = digests(0, KEPT as u64 + 9, 5);
         assert_eq!([9, 10].map(|after| all.sum(LogIndex(after), LogIndex(12))), [None, Some(10)]);
         for (step, digest) in [(1, None), (2, Some(5))] {

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_fed_comes_nearer_though_the_log_grows() {
+    fn a_follower_catches_up_while_the_log_grows() {
         // The log grows by four batches per pause, so pausing after every second batch would never catch up.
         assert!(fed(&[50_000], 65, 5, 260, 10_000).is_some());
         assert!(fed(&[50_000, 40_000, 30_000], 65, 5, 260, 20_000).is_some());
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_places_are_no_more_accounts_than_there_may_be() {
+    fn tracked_read_positions_are_bounded() {
         let mut accounts = Accounts::default();
         for from in 0..1_000 {
             let account = accounts.take(LogIndex(from * 1_000), LogIndex(u64::MAX));

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_new_once() {
+    fn each_sequence_number_is_accepted_once() {
         for seed in 0..50 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let (mut seen, mut model, mut top, mut fresh) = (Seen::default(), BTreeSet::new(), 0_u64, 0);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_window() {
+    fn deduplication_holds_at_the_window_boundaries() {
         let mut seen = Seen::default();
         assert!(!seen.mark(0));
         assert!(seen.mark(1) && !seen.mark(1));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leader_of_the_term_takes_and_once() {
+    fn only_the_terms_leader_accepts_a_proposal_and_only_once() {
         let (from, mut intake) = (MemberId(2), Intake::default());
         let forward = |life, number| Forward { life, number };
         assert_eq!(intake.judge(from, Term(0), forward(1, 1), true), Fate::Drop);

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_waits_until_its_batch_is_applied_or_too_late() {
+    fn a_leader_batches_until_apply_or_timeout() {
         let mut gather = Gather::default();
         assert_eq!(gather.until_ms(100, &leader(0)), None, "nothing is on its way");
         gather.submitted(100, Some(LogIndex(7)));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_waits_for_its_disk_alone() {
+    fn a_follower_batches_only_while_syncing() {
         let mut gather = Gather::default();
         gather.submitted(100, Some(LogIndex(7)));
         for syncing in [false, true] {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded() {
+    fn batched_bytes_are_bounded() {
         let mut gather = Gather::default();
         gather.submitted(100, Some(LogIndex(7)));
         gather.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);

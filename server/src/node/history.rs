@@ -105,7 +105,7 @@ mod tests {
 
     /// `--compaction-batch-limit` and `--compaction-sleep-interval`.
     #[test]
-    fn space_comes_back_at_the_pace_that_was_chosen() {
+    fn space_is_reclaimed_at_the_configured_rate() {
         assert_eq!(HistoryPace::DEFAULT.rest(1_000_000, 5), Duration::from_secs(2));
         assert_eq!(HistoryPace { batch: 100, rest_ms: 50 }.rest(1_000_000, 5), Duration::from_secs(100));
         let folder = tempfile::tempdir().expect("a folder");

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_etcd_says_it() {
+    fn timeout_errors_match_etcd() {
         let why = |elected_ms, lost_ms, connected_since_ms| {
             why_late(10_000, 1_000, LeaderTimes { elected_ms, lost_ms, connected_since_ms })
         };

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_breaks_a_link() {
+    fn an_inactive_link_counts_as_disconnected() {
         let mut links = Links::new(1_000, 100);
         let member = MemberId(2);
         assert_eq!(links.since_ms(member, 0), None);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_as_old_as_the_last_that_it_needs() {
+    fn a_quorum_dates_from_its_newest_required_link() {
         let mut links = Links::new(1_000, 100);
         let others = || [2, 3, 4, 5].map(MemberId).into_iter();
         links.heard(MemberId(3), 10);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn gone_is_who_is_missed_and_silent() {
+    fn a_peer_is_down_once_unreachable_and_silent() {
         let mut links = Links::new(1_000, 100);
         let (leader, other) = (MemberId(2), MemberId(3));
         links.heard(leader, 10);

@@ -30,7 +30,7 @@
 //! # Invariants
 //!
 //! - All calls to Raft are in [`Driver::drive`], which uses no thread, clock or disk, and draws election timeouts from
-//!   a seed (`a_seed_decides_a_run`; a `tidy` check confines `RawNode` to one file).
+//!   a seed (`the_same_seed_gives_the_same_run`; a `tidy` check confines `RawNode` to one file).
 //! - Votes and acknowledgements are [`Held`] until synced. Releasing them takes a [`log::Persisted`], which only the
 //!   log store creates (assertion in [`Held::release`]; script `three_voters`).
 //! - Only locally persisted entries are applied (assertion in `tests::group`, over random schedules).

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_between_two_batches_is_no_quiet() {
+    fn a_short_gap_between_batches_is_not_idleness() {
         let (mut writes, began) = (Writes::behind(LogIndex(7)), Instant::now());
         let looks = [(7, 0), (8, 1), (8, 2), (8, 100), (8, 101), (9, 102)];
         let ceased =
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rest_is_a_multiple_of_the_work() {
+    fn a_pause_is_proportional_to_the_work() {
         let mut pace = Pace::new(2.0);
         assert_eq!(pace.rest_at(pace.since + Duration::from_millis(5)), Duration::from_millis(10));
         assert_eq!(pace.rest_at(pace.since + Duration::from_secs(3_600)), LONGEST_REST);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_time_offers_its_core() {
+    fn work_yields_only_when_ahead_of_schedule() {
         let mut pace = Pace::new(0.0).at_least(100, 1);
         let at = |ms| Duration::from_millis(ms);
         let began = pace.since;
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn rests_keep_the_least_rate() {
+    fn pauses_preserve_the_minimum_rate() {
         assert_eq!(took([1; 100]), 500, "quick work rests as without it");
         assert_eq!(took([5; 100]), 1_000);
         assert_eq!(took([20; 100]), 2_000, "slow work does not rest");

@@ -95,7 +95,7 @@ mod tests {
     use crate::snapshot::ToSender;
 
     #[test]
-    fn nobody_waits_for_ever() {
+    fn pipe_operations_never_block_indefinitely() {
         let (mut giving, taking) = pipe(MemberId(2));
         let began = Instant::now();
         assert_eq!(giving.receive(Duration::from_millis(20)), None, "nothing came");

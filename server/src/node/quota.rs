@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_ends_where_it_says() {
+    fn writes_are_rejected_at_the_quota() {
         let quota = Quota::new(Some(1_000));
         assert!(!quota.is_tight() && !quota.admits(1, || 2_000), "a store may be over its quota at the start");
         quota.set_measured(0);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn tight_before_it_ends() {
+    fn the_quota_is_tight_shortly_before_its_limit() {
         let quota = Quota::new(Some(800));
         quota.set_measured(699);
         assert!(!quota.is_tight());

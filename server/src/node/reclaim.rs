@@ -298,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_hurries_before_the_log_is_cut_behind_it() {
+    fn a_snapshot_becomes_urgent_before_log_truncation_overtakes_it() {
         let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
         let pressing = |archive: Option<u64>| KEEP.is_pressing(LogIndex(400), archive.map(LogIndex), bytes_from);
         assert!(!pressing(None) && !pressing(Some(450)) && !pressing(Some(275)) && pressing(Some(274)));
     }
 
     #[test]
-    fn the_log_is_kept_for_whom_it_helps() {
+    fn the_log_is_retained_for_followers_within_limits() {
         assert_eq!(from(400, None, None), 390);
         assert_eq!(from(400, Some(398), None), 390, "a follower that is nearly there");
         assert_eq!(from(400, Some(330), None), 330, "one that trails");

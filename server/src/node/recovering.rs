@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn asks_all_again_and_again() {
+    fn recovery_requests_are_repeated_to_all_peers() {
         let mut recovering = Recovering::new(remains(0, Some((8, 1))), 77);
         let asked = recovering.due(0);
         let sent: Vec<_> =
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_answers_this_life_and_a_term_that_is_late_enough_counts() {
+    fn responses_from_an_old_boot_or_term_are_ignored() {
         let mut recovering = Recovering::new(remains(5, None), 77);
         for wrong in [
             answer(2, 76, RecoverState::Target, 5, 100),
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_came_later_is_asked_too() {
+    fn a_newly_seen_leader_is_also_queried() {
         let mut recovering = Recovering::new(remains(5, None), 77);
         assert_eq!(recovering.due(0).len(), 2);
         let said = |kind, from, term| Message::new(kind, MemberId(from), ME, Term(term));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn its_own_state_is_enough_when_it_is_as_far() {
+    fn local_state_suffices_when_it_reaches_the_target() {
         let mut recovering = Recovering::new(remains(5, Some((100, 4))), 77);
         let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
         let begin = Begin { base: (LogIndex(100), Term(4)), term: Term(7), staged: false };
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_recover_say_so_to_each_other() {
+    fn recovering_members_report_their_state_to_each_other() {
         let (mut one, mut two) = (Recovering::new(remains(5, None), 1), {
             let remains = Remains { member: MemberId(2), others: vec![ME, MemberId(3)], ..remains(6, None) };
             Recovering::new(remains, 2)

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_fails_at_the_start_is_named_as_at_any_other_time() {
+    fn startup_disk_errors_use_the_runtime_exit_codes() {
         let exit = |errno: Errno| {
             let failed = log::LogFailed { action: "sync", file: "the log folder".to_owned(), source: errno.into() };
             StartError::Log(failed.into()).exit()

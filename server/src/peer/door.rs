@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_address_takes_all_the_room() {
+    fn one_address_cannot_take_all_handshake_slots() {
         let strangers = Places::new(MAX_STRANGERS, MAX_OF_ONE);
         let from = |last| IpAddr::from([10, 0, 0, last]);
         let mut held = Vec::new();

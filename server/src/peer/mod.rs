@@ -8,14 +8,14 @@
 //! - *Every peer is validated.* Both ends call the pure function [`judge`] before reading any frame (`tests::hello`
 //!   covers every mismatch).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
-//!   Only [`Gate::admit`] creates an [`Admitted`], after the sync (test `remembered_before_let_in`).
+//!   Only [`Gate::admit`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with all initial members.* Raft starts in a new data directory only after each has replied
 //!   to a hello without reporting a different incarnation ([`Greetings`]; process test `a_wiped_folder_is_refused`).
 //!   See `docs/peer-protocol.md` for the argument.
 //! - *A removed member stays out*, even if it missed its removal. The reply to its hello notifies it, and it exits
 //!   (process test `a_removed_member_stays_out`).
 //! - *A lagging member can catch up from members that it does not know yet.* They advertise their addresses, and are
-//!   admitted and dialed until the table lists them (`a_member_that_is_new_here`).
+//!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`).
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
 //!   message's sender must be the admitted peer (`tests::frames`, random and crafted bytes).
 //! - *All resources are bounded*: connections by [`MAX_STRANGERS`] plus one per member and purpose, frames by

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_goes_back_in_time() {
+    fn the_cache_never_returns_an_older_revision_to_a_client() {
         let answers = Answers::default();
         let key = || (Who::default(), Bytes::from_static(b"range"));
         let (one, other) = (Seen::default(), Seen::default());

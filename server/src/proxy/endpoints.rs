@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_tried_first() {
+    fn endpoints_are_ordered_by_priority_and_health() {
         let url = |port| Url { tls: false, host: "m".to_owned(), port };
         let endpoints = Endpoints::new([(0, url(1)), (0, url(2)), (5, url(3))], Duration::from_secs(60));
         assert_eq!([(); 3].map(|()| endpoints.order()), [[0, 1, 2], [1, 0, 2], [0, 1, 2]]);

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_stay_inside() {
+    fn ranges_stay_inside_the_namespace() {
         for (prefix, key, end, expected) in [
             ("a/", "k", "", ("a/k", "")),
             ("a/", "k", "l", ("a/k", "a/l")),

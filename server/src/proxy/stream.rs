@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_answers_are_owed_than_an_outbox_holds() {
+    fn responses_that_overflow_the_outbox_arrive_in_order() {
         let (stream, mut told) = (Stream::new(), Vec::new());
         let answer = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
         (0..12).for_each(|id| stream.say(id, &answer));

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Limits, Quota, Used, table};
 
 #[test]
-fn golden_values() {
+fn quota_encoding_is_stable() {
     let limits = Limits { keys: 1_000, bytes: 1 << 40, writes: 7 };
     let whole = Quota { limits, used: Used { keys: 3, bytes: 300 }, counted_to: None };
     let begun = Quota { counted_to: Some(Bytes::from_static(b"a/b")), ..whole.clone() };

@@ -13,7 +13,7 @@
 //!   file).
 //! - *Only members restored from the same inputs form a cluster.* IDs derive from the initial cluster, the token, the
 //!   snapshot's bytes and the starting revision ([`Origin::token`](crate::node::datadir::Origin::token);
-//!   `tests::ids_come_from_all_that_the_state_depends_on`).
+//!   `tests::ids_depend_on_all_restore_inputs`).
 //! - *Every record is explicitly kept, dropped or replaced*, by an exhaustive match (`state::fate`).
 //! - *Recovery loses none of this member's data.* It applies the entire log, including possibly uncommitted entries.
 //! - *There is one decoder.* `snapshot` reads the file, `state::install` installs it, and the start-up code creates the

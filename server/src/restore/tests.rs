@@ -178,7 +178,7 @@ fn hash(state: &State) -> u32 {
 }
 
 #[test]
-fn the_same_keys_in_another_cluster() {
+fn restore_creates_a_new_cluster_with_the_same_keys() {
     let bench = Bench::new();
     let old = old_state();
     let mut stages = Vec::new();
@@ -215,7 +215,7 @@ fn the_same_keys_in_another_cluster() {
 
 /// A watch may start at the new cluster's first revision, which has no events.
 #[test]
-fn who_knew_the_old_cluster_is_told() {
+fn revisions_of_the_old_cluster_are_compacted() {
     let bench = Bench::new();
     let restored = run(&bench.restore("data")).unwrap();
     let mut state = state_in(&bench.path("data"));
@@ -231,7 +231,7 @@ fn who_knew_the_old_cluster_is_told() {
 }
 
 #[test]
-fn revisions_and_history_stay_if_that_is_asked_for() {
+fn a_zero_bump_keeps_revisions_and_history() {
     let bench = Bench::new();
     let old = old_state();
     let restored = run(&Restore { bump: 0, ..bench.restore("data") }).unwrap();
@@ -245,7 +245,7 @@ fn revisions_and_history_stay_if_that_is_asked_for() {
 }
 
 #[test]
-fn ids_come_from_all_that_the_state_depends_on() {
+fn ids_depend_on_all_restore_inputs() {
     let bench = Bench::new();
     let restore = bench.restore("a");
     let first = run(&restore).unwrap();
@@ -277,7 +277,7 @@ fn ids_come_from_all_that_the_state_depends_on() {
 
 /// All start modes accept a restored directory and treat it as a first start.
 #[test]
-fn a_restored_member_is_the_one_that_its_flags_name() {
+fn a_restored_directory_opens_in_every_start_mode() {
     let bench = Bench::new();
     let restore = bench.restore("data");
     let restored = run(&restore).unwrap();
@@ -335,7 +335,7 @@ fn a_damaged_file_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn what_is_too_new_is_refused() {
+fn a_newer_feature_level_is_rejected() {
     let bench = Bench::new();
     let engine = Engine::memory();
     let mut state = State::open(engine.clone());
@@ -351,7 +351,7 @@ fn what_is_too_new_is_refused() {
 }
 
 #[test]
-fn a_folder_with_something_in_it_is_left_alone() {
+fn a_non_empty_directory_is_left_untouched() {
     let bench = Bench::new();
     run(&bench.restore("data")).unwrap();
     let identity = fs::read(bench.path("data/identity")).unwrap();
@@ -373,7 +373,7 @@ fn a_folder_with_something_in_it_is_left_alone() {
 }
 
 #[test]
-fn an_unfinished_folder_starts_no_member_and_is_made_anew() {
+fn an_unfinished_restore_cannot_start_and_can_be_redone() {
     use crate::node::datadir::Building;
     let bench = Bench::new();
     let data = bench.path("data");
@@ -425,7 +425,7 @@ fn golden(name: &str) -> PathBuf {
 }
 
 #[test]
-fn the_last_member_becomes_the_first_with_all_that_it_has() {
+fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("data");
     let old = stopped(&path);
@@ -472,7 +472,7 @@ fn a_member_that_never_ran_is_not_recovered() {
 
 /// Dropped and replaced records occur only in the rewritten families, and history only in its own families.
 #[test]
-fn every_record_has_a_fate() {
+fn every_record_has_a_restore_action() {
     let state = old_state();
     let view = state.read_view();
     let mut seen = std::collections::BTreeSet::new();
@@ -492,7 +492,7 @@ fn every_record_has_a_fate() {
 
 /// The format is stable: every later version must read this file.
 #[test]
-fn golden_identity_of_a_restored_member() {
+fn restored_identity_format_is_stable() {
     let folder = tempfile::tempdir().unwrap();
     let bytes = fs::read(golden("identity-restored")).unwrap();
     fs::write(folder.path().join("identity"), &bytes).unwrap();
@@ -510,7 +510,7 @@ fn increment(revision: i64, entries: Vec<admin::LogEntry>) -> admin::LogResponse
 }
 
 #[test]
-fn golden_increment() {
+fn increment_format_is_stable() {
     let golden = include_bytes!("golden/increment");
     let said = increment(7, vec![admin::LogEntry { index: 9, term: 3, membership: true, data: "x".into() }]);
     assert_eq!(encode_increment(&said), golden);
@@ -524,7 +524,7 @@ fn golden_increment() {
 
 /// On replay, the old cluster's alarm rejects the put again.
 #[test]
-fn increments_must_go_on_from_their_archive() {
+fn increments_must_continue_from_their_snapshot() {
     let (bench, old) = (Bench::new(), old_state().read_view());
     let (last, revision) = (old.applied.0, old.position.revision.0);
     let one = |index, term, required_level| {

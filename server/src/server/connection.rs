@@ -476,7 +476,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_for_grpc() {
+    fn grpc_requests_are_recognized() {
         const GRPC: &str = "application/grpc+proto";
         const JSON: &str = "application/json";
         for (version, method, path, content, expected) in [

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers() {
+    fn hash_responses_are_validated() {
         let answer = |status: &str, body: &str| {
             read(&format!("HTTP/1.1 {status}\r\ncontent-type: x\r\n\r\n{body}"), 0xab, MemberId(0xcd), Revision(7))
         };

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_for_clients() {
+    fn clients_get_the_unreserved_descriptors() {
         assert_eq!(left(1 << 20, Some(1024)), (1 << 20) - 2048);
         assert_eq!(left(1024, Some(1024)), 256);
         assert_eq!(left(10_000, None), 3_976);

@@ -152,7 +152,7 @@ mod tests {
     use crate::places::Full;
 
     #[test]
-    fn places() {
+    fn connections_are_limited_per_address_and_in_total() {
         let places = Places::new(3, 2);
         let take = |from: &str| places.take(Some(household(from.parse().unwrap())));
         let held = [take("10.0.0.1").unwrap(), take("::ffff:10.0.0.1").unwrap()];

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_are_judged_as_by_grpc_go() {
+    fn ping_enforcement_matches_grpc_go() {
         // With no active call, one ping is allowed every two hours.
         assert_eq!(judged(&mut policy(), &[0, 60, 120, 180]), [true, true, true, false]);
         assert_eq!(judged(&mut policy(), &[0, 7_200, 14_400, 21_600, 28_800]), [true; 5]);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_are_found_wherever_the_bytes_are_cut() {
+    fn frame_headers_are_found_at_any_split() {
         let frames = [frame(HEADERS, 4, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
         let bytes = [&[0; PREFACE][..], &frames.concat()].concat();
         for size in 1..bytes.len() {
@@ -403,7 +403,7 @@ mod tests {
 
     /// Headers may be long or fragmented but must complete in time. Other frames have no deadline.
     #[tokio::test]
-    async fn headers_that_do_not_end() {
+    async fn incomplete_headers_time_out() {
         let half = frame(HEADERS, END_HEADERS, 1, &[1; 30])[..20].to_vec();
         let unended = frame(HEADERS, 0, 1, &[1]);
         let more = [unended.clone(), frame(CONTINUATION, 0, 1, &[1])].concat();
@@ -424,7 +424,7 @@ mod tests {
 
     /// GOAWAY follows the frame in progress, and nothing follows GOAWAY.
     #[tokio::test]
-    async fn the_last_word_cuts_no_frame() {
+    async fn goaway_does_not_interrupt_a_frame() {
         let (mut client, mut server) = watched();
         let long = frame(DATA, 0, 1, &[9; 200]);
         let (mut reader, mut writer) = (vec![0; 64], &long[..]);

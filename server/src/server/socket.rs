@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_sockets() {
+    fn only_stale_socket_files_are_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("s");
         let endpoint = Endpoint::parse(&format!("unix://{}", path.display())).unwrap();

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_have_ranges() {
+    fn session_timings_are_range_checked() {
         let terms = Terms::new(0, 0, 0).expect("defaults are in range");
         assert_eq!((terms.ttl_ms, terms.grace_ms, terms.lease_ttl_ms()), (5_000, 600, 5_000));
         assert_eq!(Terms::new(1_000, 0, 500).map(|terms| terms.lease_ttl_ms()), Ok(1_500));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_is_never_longer_than_what_the_leader_keeps() {
+    fn the_safe_period_never_outlasts_the_leaders_deadline() {
         let terms = Terms::new(5_000, 600, 200).expect("in range");
         let hold = Hold::granted(terms, 10_000);
         assert_eq!(hold.renew_ms(), 10_000);

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn golden() {
+    fn waiter_key_format_is_stable() {
         assert_eq!(&key(0xabc, Rule::Holders(1))[..], b"jobs/1f/abc");
         assert_eq!(&key(1, Rule::Shared)[..], b"jobs/1f/1/shared");
         for rule in [Rule::Shared, Rule::Holders(1)] {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_go_by_age() {
+    fn waiters_are_admitted_oldest_first() {
         let mut line = Line::default();
         let all: Vec<Bytes> = (0..5).map(|place| key(place, Rule::Holders(1))).collect();
         for (revision, key) in (10..).zip(&all) {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_waits_for_those_who_do_not() {
+    fn readers_wait_for_earlier_writers() {
         let mut line = Line::default();
         let writer = key(3, Rule::Holders(1));
         line.enter(key(1, Rule::Shared), Revision(1));

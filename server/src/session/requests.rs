@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_is_nobody() {
+    fn the_empty_queue_check_excludes_released_keys() {
         let line = Bytes::from_static(b"a/");
         let compares = only_these(&line, &[left("b/1", 9), left("a/3", 7), left("a/1", 5)]);
         let made = |compare: &Compare| match compare.target_union {

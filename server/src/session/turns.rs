@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_let_in_when_all_before_are_gone() {
+    fn a_waiter_is_admitted_after_all_predecessors_leave() {
         let mut turns = Turns::default();
         line(&mut turns, 1..4);
         assert_eq!(turns.wait(place(3), ONE, Patience::WhileThere, 'c').1, []);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_is_nobodys() {
+    fn a_released_key_blocks_no_waiter() {
         let mut turns = Turns::default();
         line(&mut turns, 1..5);
         for (number, who) in [(2, 'b'), (3, 'c'), (4, 'd')] {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_let_in_before_the_line_has_come_so_far() {
+    fn admission_waits_until_the_queue_reaches_the_waiters_revision() {
         let mut turns = Turns::default();
         assert_eq!(turns.wait(place(9), ONE, Patience::WhileThere, 'a').1, [], "the line was not read yet");
         assert_eq!(turns.read([], Revision(5)), [], "there may be others in front of it that were not seen");
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_gone() {
+    fn a_deleted_key_ends_its_wait_according_to_the_mode() {
         let mut turns = Turns::default();
         line(&mut turns, 1..6);
         turns.wait(place(2), ONE, Patience::WhileThere, 'b');
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_want_to_wait_is_told_so() {
+    fn a_non_blocking_acquire_returns_immediately() {
         let mut turns = Turns::default();
         line(&mut turns, 1..4);
         assert_eq!(turns.wait(place(2), ONE, Patience::None, 'b').1, [('b', Turn::NotYet)]);

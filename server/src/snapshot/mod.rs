@@ -7,14 +7,14 @@
 //! # Invariants
 //!
 //! - *The same state produces the same bytes*, on both engines and regardless of retained compacted history
-//!   (`both_engines_write_the_same`). A chunk's number therefore identifies it, and an interrupted transfer can resume,
+//!   (`both_engines_write_identical_snapshots`). A chunk's number therefore identifies it, and an interrupted transfer can resume,
 //!   even after the receiver restarts (`transfers`).
 //! - *Corruption is detected.* [`Checker`] verifies each block's checksum, the key order, and the footer's counts and
-//!   digest (`every_flipped_bit_is_seen`, `every_cut_is_seen`).
+//!   digest (`every_bit_flip_is_detected`, `truncation_and_reordering_are_detected`).
 //! - *Peer input cannot cause a panic or unbounded allocation.* Memory is allocated only for bytes received
 //!   (`garbage_is_refused`).
 //! - *Files are fully validated.* [`Saved`] also checks a saved snapshot's padding and digest, as does [`Passing`] when
-//!   the length is not known in advance (`every_damage_of_a_file_is_seen`).
+//!   the length is not known in advance (`file_corruption_is_always_detected`).
 //! - *Memory is bounded* by a chunk and a block when writing, and by a block when reading.
 //!
 //! # Transfer steps

@@ -103,7 +103,7 @@ fn read(bytes: &[u8], piece: usize) -> Result<Dump, Broken> {
 }
 
 #[test]
-fn both_engines_write_the_same() {
+fn both_engines_write_identical_snapshots() {
     let folder = tempfile::tempdir().unwrap();
     let small = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 };
     let (twin, rocks) = (Engine::memory(), Engine::open(folder.path(), &small).unwrap());
@@ -120,7 +120,7 @@ fn both_engines_write_the_same() {
 }
 
 #[test]
-fn any_chunk_can_be_asked_for_again() {
+fn any_chunk_can_be_reread() {
     let engine = Engine::memory();
     fill(&engine, 200_000);
     let all = bytes_of(&mut archive(&engine));
@@ -138,7 +138,7 @@ fn any_chunk_can_be_asked_for_again() {
 
 /// Concurrent writes do not affect a snapshot of a view.
 #[test]
-fn what_is_written_meanwhile_is_not_in_it() {
+fn concurrent_writes_are_excluded() {
     let engine = Engine::memory();
     fill(&engine, 50_000);
     let mut open = archive(&engine);
@@ -165,7 +165,7 @@ fn tiny() -> Vec<u8> {
 }
 
 #[test]
-fn golden() {
+fn snapshot_format_is_stable() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/snapshot/golden/archive-2");
     let bytes = tiny();
     if std::env::var_os("WRITE_GOLDEN").is_some() {
@@ -187,7 +187,7 @@ fn a_later_version_is_refused() {
 }
 
 #[test]
-fn the_digest_sees_what_a_checksum_let_pass() {
+fn the_digest_detects_damage_that_checksums_miss() {
     for mut bytes in [FIRST_VERSION.to_vec(), tiny()] {
         let first = 48 + meta().conf_state.len() + 4;
         let end = first + 16 + format::u32_at(&bytes, first) as usize;
@@ -199,7 +199,7 @@ fn the_digest_sees_what_a_checksum_let_pass() {
 }
 
 #[test]
-fn every_flipped_bit_is_seen() {
+fn every_bit_flip_is_detected() {
     let sound = tiny();
     for at in 0..sound.len() {
         for bit in 0..8 {
@@ -211,7 +211,7 @@ fn every_flipped_bit_is_seen() {
 }
 
 #[test]
-fn every_cut_is_seen() {
+fn truncation_and_reordering_are_detected() {
     let sound = tiny();
     for end in 0..sound.len() {
         assert_eq!(read(&sound[..end], 64), Err(Broken::Short), "{end}");
@@ -247,7 +247,7 @@ fn garbage_is_refused() {
 
 /// Uses an ordered link that loses in-flight data when it is cut.
 #[test]
-fn transfers_end_whole_whatever_is_cut() {
+fn transfers_complete_despite_disconnects() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
     let all = bytes_of(&mut archive(&engine));
@@ -314,7 +314,7 @@ fn transfers_end_whole_whatever_is_cut() {
 }
 
 #[test]
-fn chunks_of_anything_else_are_refused() {
+fn mismatched_chunks_are_rejected() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
     let mut archive = archive(&engine);
@@ -335,7 +335,7 @@ fn chunks_of_anything_else_are_refused() {
 }
 
 #[test]
-fn answers_that_make_no_sense_end_the_transfer() {
+fn invalid_responses_end_the_transfer() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
     let mut sender = Sender::new(archive(&engine));
@@ -377,7 +377,7 @@ fn judge_passing(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
 }
 
 #[test]
-fn a_file_reads_back_in_pieces_of_any_size() {
+fn a_file_reads_back_in_chunks_of_any_size() {
     let engine = Engine::memory();
     fill(&engine, 600);
     let archive = bytes_of(&mut archive(&engine));
@@ -390,7 +390,7 @@ fn a_file_reads_back_in_pieces_of_any_size() {
 }
 
 #[test]
-fn every_damage_of_a_file_is_seen() {
+fn file_corruption_is_always_detected() {
     let engine = Engine::memory();
     fill(&engine, 20);
     let file = saved(&bytes_of(&mut archive(&engine)));

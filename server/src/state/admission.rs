@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_frees_room_costs_nothing() {
+    fn commands_that_free_space_cost_no_quota() {
         let op = |request| pb::RequestOp { request: Some(request) };
         let put = || {
             op(Request::RequestPut(pb::PutRequest { key: "key".into(), value: "12345".into(), ..Default::default() }))

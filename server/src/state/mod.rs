@@ -6,12 +6,12 @@
 //!
 //! # Invariants
 //!
-//! - The only inputs are the entry and the state: no clock, randomness or hash map order (the `determinism` test
+//! - The only inputs are the entry and the state: no clock, randomness or hash map order (the `state_is_independent_of_batching_and_crashes` test
 //!   batches the same entries differently and gets the same bytes).
 //! - An entry is atomic across crashes. Its writes share one engine batch with a single value that holds the applied
 //!   index, term, ConfState and revision. A larger entry spans several batches with a resume point, and reaches the
 //!   same state when resumed (the `pieces` test crashes between any two).
-//! - An entry at or below the applied index changes nothing, and a gap stops the member (`a_hole_stops`).
+//! - An entry at or below the applied index changes nothing, and a gap stops the member (`applied_entries_are_skipped_and_a_gap_stops_apply`).
 //! - A failed command changes nothing: all checks precede the first write (assertion in `apply`).
 //! - Every member rejects the same entries during an alarm, based only on the alarm and never on the store's size
 //!   (script `alarms`). Such rejections are not recorded, so a later retry can succeed.

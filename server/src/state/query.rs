@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefixes_end_behind_their_last_key() {
+    fn a_prefix_range_ends_after_its_last_key() {
         let cases: [(&[u8], &[u8]); 4] = [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"a/", b"a0")];
         for (key, end) in cases {
             assert_eq!(behind(key), end, "{key:?}");

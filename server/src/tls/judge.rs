@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards() {
+    fn wildcards_match_subdomains() {
         for (name, host, expected) in [
             ("a.b", "a.b", true),
             ("a.b", "a.b.", true),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_a_certificate_may_come_from() {
+    async fn the_source_address_must_match_the_certificate() {
         let from = IpAddr::from([127, 0, 0, 1]);
         let caller = |names: &[&str], addresses: &[[u8; 4]]| Caller {
             dns_names: names.iter().map(|name| (*name).to_owned()).collect(),

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_counts_at_once_and_half_a_change_does_not() {
+    fn valid_changes_reload_and_invalid_ones_keep_the_old_value() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("n");
         fs::write(&file, "1").unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_time_must_work() {
+    fn the_initial_load_must_succeed() {
         let missing = PathBuf::from("/nowhere/at/all");
         assert!(Live::<()>::new(vec![missing], || Err("no".to_owned())).is_err());
     }

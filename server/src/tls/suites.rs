@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_go() {
+    fn go_cipher_suite_names_are_accepted() {
         assert_eq!(with(&[], TlsVersions::Both).unwrap().len(), 6);
         let both = ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"];
         let expected = [SUITES[7].1, SUITES[4].1];

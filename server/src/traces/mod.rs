@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - Calls never wait for the collector. Spans go into a bounded queue, and overflow is dropped and counted
-//!   (`tests::a_collector_that_is_away`).
+//!   (`tests::an_unreachable_collector_blocks_no_call`).
 //! - A span contains method names, codes and addresses, but no keys, values or users.
 //! - A call that is not traced costs one check of an `Option` or a header.
 //!

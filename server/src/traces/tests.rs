@@ -9,7 +9,7 @@ fn headers(parent: &'static str) -> HeaderMap {
 }
 
 #[test]
-fn what_callers_say() {
+fn traceparent_headers_are_validated() {
     let read = |parent| Context::read(&headers(parent));
     let good = read("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").unwrap();
     assert_eq!((good.trace_id[0], &good.span_id[..2], good.sampled), (0x0a, &[0xb7, 0xad][..], true));
@@ -39,7 +39,7 @@ fn to_nobody(per_million: u32) -> Arc<Traces> {
 }
 
 #[test]
-fn as_many_are_traced_as_were_asked_for() {
+fn sampling_follows_the_configured_rate() {
     let traced = |per_million| {
         let traces = to_nobody(per_million);
         (0..10_000).filter(|_| traces.begin(("s", "m"), &HeaderMap::new(), None).is_some()).count()
@@ -51,7 +51,7 @@ fn as_many_are_traced_as_were_asked_for() {
 
 /// An unreachable collector never blocks calls, and delays shutdown only briefly.
 #[test]
-fn a_collector_that_is_away() {
+fn an_unreachable_collector_blocks_no_call() {
     let traces = to_nobody(1_000_000);
     let dropped = Arc::clone(&traces.dropped);
     let began = Instant::now();

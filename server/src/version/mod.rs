@@ -12,12 +12,12 @@
 //!
 //! # Invariants
 //!
-//! - The agreed level never decreases, and never exceeds a voter's published level (`tests::levels`).
+//! - The agreed level never decreases, and never exceeds a voter's published level (`tests::the_feature_level_rises_to_the_lowest_supported`).
 //! - A voter that has published nothing counts as level 1 and blocks other changes.
 //! - A leader's decision applies only in the term in which it was proposed (`state` script `versions`).
 //! - The cluster version changes only as in etcd: up to the version that all members serve, or down one minor version
-//!   during a downgrade (`tests::cluster_versions`).
-//! - Stored values round-trip, and their encoding is stable (`tests::golden`).
+//!   during a downgrade (`tests::the_cluster_version_follows_upgrades_and_downgrades`).
+//! - Stored values round-trip, and their encoding is stable (`tests::version_encoding_is_stable`).
 //!
 //! `node` publishes and proposes, `node::encode` assigns levels to commands, and `api` holds the messages.
 //!

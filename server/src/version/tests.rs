@@ -13,7 +13,7 @@ fn able(level: u32, serves: Version) -> Option<Able> {
 }
 
 #[test]
-fn versions_as_go_reads_them() {
+fn versions_parse_as_in_go() {
     for (text, version) in
         [("3.6.0", v(3, 6, 0)), ("3.6", v(3, 6, 0)), ("3.6.9-rc.1+a", v(3, 6, 9)), ("3.06.0-", v(3, 6, 0))]
     {
@@ -26,7 +26,7 @@ fn versions_as_go_reads_them() {
 }
 
 #[test]
-fn golden() {
+fn version_encoding_is_stable() {
     let agreed = Agreed { level: 300, cluster: Some(v(3, 7, 0)), downgrade: Some(v(3, 6, 0)) };
     let bytes = table::encode_agreed(&agreed);
     assert_eq!(&bytes[..], b"\x01\xac\x02\x01\x03\x07\x01\x03\x06");
@@ -47,7 +47,7 @@ fn golden() {
 }
 
 #[test]
-fn what_was_published_is_found() {
+fn published_versions_are_read_back() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     assert_eq!((table::cluster(&batch), table::members(&batch)), (Agreed::FIRST, Vec::new()));
@@ -64,7 +64,7 @@ fn what_was_published_is_found() {
 }
 
 #[test]
-fn levels() {
+fn the_feature_level_rises_to_the_lowest_supported() {
     let agreed = |level| Agreed { level, cluster: Some(v(3, 7, 0)), ..Agreed::FIRST };
     let all =
         |levels: &[(bool, u32)]| levels.iter().map(|(votes, level)| (*votes, able(*level, ETCD))).collect::<Vec<_>>();
@@ -77,7 +77,7 @@ fn levels() {
 }
 
 #[test]
-fn cluster_versions() {
+fn the_cluster_version_follows_upgrades_and_downgrades() {
     let step = |cluster, downgrade, serves: &[Option<Version>]| {
         let parties: Vec<_> = serves.iter().map(|one| (true, one.map(|serves| Able { level: 1, serves }))).collect();
         decide(&Agreed { level: 1, cluster, downgrade }, &parties)

@@ -248,7 +248,7 @@ mod tests {
 
     /// Compares the tree with a linear scan.
     #[test]
-    fn stab_finds_what_a_scan_finds() {
+    fn stab_matches_a_linear_scan() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let mut map = IntervalMap::default();
         let mut naive: Vec<(Interval, u64)> = Vec::new();

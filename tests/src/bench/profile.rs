@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_is_of_its_innermost_known_function() {
+    fn a_sample_is_attributed_to_its_innermost_known_function() {
         let of_raft = "api-0 \n\t 1f memcpy\n\t 2f raft::Raft::step\n\t 3f conclave_server::node::mailbox::poll\n\n";
         let script = of_raft.repeat(2)
             + "apply \n\t 4f rocksdb::MemTable::Add\n\t 5f conclave_server::state::apply\n\nlog \n\t 6f x\n\n";

@@ -175,7 +175,7 @@ mod tests {
     use crate::{bench::PAGES, process::root};
 
     #[test]
-    fn ratios_are_of_neighbours() {
+    fn ratios_compare_paired_runs() {
         let side = |costs: [f64; 3]| costs.map(|server_cpu_us| Sample { server_cpu_us, ..Sample::default() }).to_vec();
         let row =
             Row { name: String::new(), goals: Vec::new(), samples: [side([1.0, 6.0, 30.0]), side([4.0, 8.0, 60.0])] };
@@ -185,7 +185,7 @@ mod tests {
 
     /// Ensures that no published figure was edited manually.
     #[test]
-    fn the_pages_are_what_their_samples_give() {
+    fn published_pages_match_their_samples() {
         let folder = root().join("docs/benchmarks");
         for (name, _) in PAGES {
             let page = Page::read(&folder, name).expect("its samples");

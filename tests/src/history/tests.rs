@@ -22,7 +22,7 @@ fn judge(history: &Valid) -> Result<Summary, String> {
 }
 
 #[test]
-fn valid_histories_are_accepted_and_bent_ones_refused() {
+fn valid_histories_pass_and_falsified_ones_fail() {
     let (mut all, mut bent) = (Summary::default(), BTreeMap::<&str, usize>::new());
     for seed in 0..HISTORIES {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -49,7 +49,7 @@ fn valid_histories_are_accepted_and_bent_ones_refused() {
 }
 
 #[test]
-fn a_long_history_takes_a_moment() {
+fn a_long_valid_history_is_accepted() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let history = valid(20_000, &mut rng);
     judge(&history).expect("it is valid");
@@ -81,7 +81,7 @@ fn gone_together(prefix: &str) -> Valid {
 }
 
 #[test]
-fn only_keys_on_leases_go_together_unasked() {
+fn only_leased_keys_may_vanish_without_a_request() {
     judge(&gone_together(LEASED)).expect("two leases ran out");
     let why = judge(&gone_together("k/")).expect_err("nobody deletes two such keys");
     assert!(why.starts_with("nobody asked for revision 4"), "{why}");

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_failure_needs_is_left_and_no_other_failure_is_followed() {
+    fn shrinking_keeps_only_the_causes_of_the_same_failure() {
         let run = |case: &Case| {
             let has = |number| case.only.as_ref().is_none_or(|only| only.contains(&number));
             let kind = if has(17) { "R1" } else { "K2" }.to_owned();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn misfortunes_that_are_left_out_do_not_happen() {
+    fn excluded_faults_are_not_injected() {
         let whole = Case { seed: 1, members: Some(3), seconds: 30, ..Case::default() };
         let run = |only| Case { only, ..whole.clone() }.world(false).run(30_000);
         let struck = |(counts, _): (crate::sim::Counts, u32)| counts.crashes + counts.pauses + counts.partitions;

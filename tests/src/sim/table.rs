@@ -300,7 +300,7 @@ mod tests {
 
     /// Quorums overlap after one change but not after two. A joint configuration overlaps both of its sides.
     #[test]
-    fn quorums_meet_where_one_voter_differs() {
+    fn quorums_overlap_when_one_voter_differs() {
         let three = config(&[1, 2, 3], &[]);
         assert!(three.meets(&three) && three.meets(&config(&[1, 2, 3, 4], &[])) && three.meets(&config(&[1, 2], &[])));
         assert!(!three.meets(&config(&[1, 2, 3, 4, 5], &[])) && !three.meets(&config(&[1], &[])));

@@ -25,7 +25,7 @@ fn open_for(breaker: &mut CircuitBreaker, now: Instant) -> Option<Duration> {
 }
 
 #[test]
-fn opens_by_the_failures_of_its_window() {
+fn opens_after_enough_failures_in_its_window() {
     let earlier = Instant::now();
     let now = earlier + SECOND;
     let mut breaker = breaker(4, 3, 1);
@@ -38,7 +38,7 @@ fn opens_by_the_failures_of_its_window() {
 }
 
 #[test]
-fn trials_decide_whether_it_closes() {
+fn probe_calls_decide_whether_it_closes() {
     let now = Instant::now();
     let mut breaker = breaker(64, 2, 2);
     calls(&mut breaker, now, &[false, false]);
@@ -55,7 +55,7 @@ fn trials_decide_whether_it_closes() {
 }
 
 #[test]
-fn calls_from_before_say_nothing_about_now() {
+fn results_from_an_earlier_state_are_ignored() {
     let now = Instant::now();
     let mut breaker = breaker(1, 1, 1);
     let (slow, slower) = (breaker.admit(now).expect("closed"), breaker.admit(now).expect("closed"));
@@ -69,7 +69,7 @@ fn calls_from_before_say_nothing_about_now() {
 }
 
 #[test]
-fn a_trial_that_never_ends_is_given_up() {
+fn an_unfinished_probe_call_times_out() {
     let now = Instant::now();
     let mut breaker = breaker(1, 1, 1);
     calls(&mut breaker, now, &[false]);

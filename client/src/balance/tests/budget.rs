@@ -11,7 +11,7 @@ fn withdrawn(budget: &mut RetryBudget, now: Instant) -> usize {
 }
 
 #[test]
-fn a_share_of_calls_and_a_minimum() {
+fn allows_a_ratio_of_calls_plus_a_minimum() {
     let now = Instant::now();
     let mut budget = RetryBudget::new(0.2, 3, 10 * SECOND, now).expect("settings in range");
     assert_eq!(withdrawn(&mut budget, now), 30, "the minimum of ten seconds");
@@ -23,7 +23,7 @@ fn a_share_of_calls_and_a_minimum() {
 }
 
 #[test]
-fn what_is_saved_is_lost_with_its_window() {
+fn deposits_expire_with_their_window() {
     let now = Instant::now();
     let mut budget = RetryBudget::new(0.5, 0, 10 * SECOND, now).expect("settings in range");
     (0..100).for_each(|_| budget.deposit(now));

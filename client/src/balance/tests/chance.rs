@@ -2,7 +2,7 @@ use super::{alike, balancer, counts, fits, weighted};
 use crate::balance::{Instance, Method, Pick};
 
 #[test]
-fn chances_are_by_weight_or_equal() {
+fn picks_are_weighted_or_uniform_by_method() {
     let uneven = weighted(&[("a", 5), ("b", 1), ("c", 0), ("d", 10), ("e", 4)]);
     let uneven = uneven.into_iter().filter(|instance| instance.weight > 0).collect::<Vec<_>>();
     let even = uneven.iter().map(|instance| Instance::new(&*instance.id)).collect::<Vec<_>>();
@@ -21,7 +21,7 @@ fn chances_are_by_weight_or_equal() {
 
 /// A retry picks among the untried instances in proportion to their weights.
 #[test]
-fn who_was_tried_leaves_its_chance_to_all_others() {
+fn a_retry_picks_untried_instances_by_weight() {
     let set = weighted(&[("a", 5), ("b", 100), ("c", 1), ("d", 10), ("e", 4)]);
     let others = weighted(&[("a", 5), ("c", 1), ("e", 4)]);
     let mut balancer = balancer(Method::WeightedRandom, 5, set);
@@ -58,7 +58,7 @@ fn two_choices_keep_the_busiest_near_the_mean() {
 }
 
 #[test]
-fn two_choices_spare_who_is_slow() {
+fn two_choices_avoid_a_slow_instance() {
     let mut balancer = balancer(Method::TwoChoices, 1, alike(4));
     // Calls to one instance never end, those to the others at once.
     let mut stuck = Vec::new();

@@ -8,7 +8,7 @@ use crate::{
 
 /// Made with the reference implementation of xxHash.
 #[test]
-fn xxh64_is_the_reference_s() {
+fn xxh64_matches_the_reference() {
     let long = (0..100).collect::<Vec<u8>>();
     for (input, seed, expected) in [
         (b"".as_slice(), 0, 0xef46_db37_51d8_e999),
@@ -37,7 +37,7 @@ fn logarithms_are_right_and_finite() {
 /// Checks the owners of 40 keys against an independent implementation of the documented algorithm. A failure means that
 /// client versions disagree: fix the code, never the expected values.
 #[test]
-fn golden_places() {
+fn key_placement_is_stable() {
     let mut set = weighted(&[("a", 1), ("b", 1), ("c", 2), ("d", 3), ("e", 5)]);
     for _ in 0..set.len() {
         set.rotate_left(1);
@@ -81,7 +81,7 @@ fn movement(method: Method) -> (f64, f64) {
 }
 
 #[test]
-fn only_keys_of_who_joins_or_leaves_move() {
+fn only_keys_of_added_or_removed_instances_move() {
     for method in [Method::Ring, Method::Rendezvous] {
         let (mean, most) = movement(method);
         println!("{method:?}: {mean:.3} times the ideal, at most {most:.3}");
@@ -91,7 +91,7 @@ fn only_keys_of_who_joins_or_leaves_move() {
 
 /// Keys map as if an unhealthy instance were absent.
 #[test]
-fn unhealthy_is_as_gone() {
+fn an_unhealthy_instance_is_treated_as_absent() {
     for method in [Method::Ring, Method::Rendezvous] {
         let mut set = weighted(&[("a", 4), ("b", 3), ("c", 2), ("d", 4)]);
         let without_c = weighted(&[("a", 4), ("b", 3), ("d", 4)]);
@@ -107,7 +107,7 @@ fn shares(method: Method, set: &[Instance]) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn shares_of_keys_are_by_weight() {
+fn keys_are_distributed_by_weight() {
     let set = weighted(&[("a", 10), ("b", 10), ("c", 5), ("d", 20), ("e", 1)]);
     let rendezvous = shares(Method::Rendezvous, &set);
     assert!(fits(&rendezvous, &set), "{rendezvous:?}");
@@ -122,7 +122,7 @@ fn shares_of_keys_are_by_weight() {
 
 /// Half of all calls use one key, and calls complete out of order.
 #[test]
-fn bounded_load_is_never_passed() {
+fn the_load_bound_is_never_exceeded() {
     let set = weighted(&[("a", 1), ("b", 1), ("c", 2), ("d", 3), ("e", 5), ("f", 1)]);
     let weight = set.iter().map(|instance| f64::from(instance.weight)).sum::<f64>();
     for epsilon in [0.0625, 0.25, 1.0] {

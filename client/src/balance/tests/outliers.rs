@@ -27,7 +27,7 @@ fn fail(outliers: &mut Outliers, id: &str, now: Instant) -> usize {
 const NOBODY: [usize; 0] = [];
 
 #[test]
-fn failures_in_a_row_eject_for_a_while() {
+fn consecutive_failures_eject_temporarily() {
     let set = alike(4);
     let (mut outliers, now) = outliers(OutlierSettings::default(), &set);
     for n in 0..50 {
@@ -43,7 +43,7 @@ fn failures_in_a_row_eject_for_a_while() {
 }
 
 #[test]
-fn ejections_grow_and_are_forgiven() {
+fn ejection_time_grows_and_decays() {
     let set = alike(4);
     let (mut outliers, mut now) = outliers(OutlierSettings::default(), &set);
     let lasts = |outliers: &mut Outliers, now: &mut Instant| {
@@ -64,7 +64,7 @@ fn ejections_grow_and_are_forgiven() {
 }
 
 #[test]
-fn never_more_than_their_share_are_out() {
+fn ejections_never_exceed_the_maximum_share() {
     for (max_share, most) in [(0.0, 0), (0.1, 1), (0.35, 3), (0.5, 5), (1.0, 10)] {
         let mut set = alike(10);
         let (mut outliers, now) = outliers(OutlierSettings { max_share, ..OutlierSettings::default() }, &set);
@@ -112,7 +112,7 @@ fn success_rates_far_below_the_others_eject() {
 }
 
 #[test]
-fn only_who_is_there_is_remembered() {
+fn removed_instances_are_forgotten() {
     let set = alike(4);
     let (mut outliers, now) = outliers(OutlierSettings::default(), &set);
     assert_eq!(fail(&mut outliers, "unknown", now), 0);

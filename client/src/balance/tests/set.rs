@@ -21,7 +21,7 @@ const ALL: [Method; 8] = [
 ];
 
 #[test]
-fn nobody_is_picked_who_may_not_be() {
+fn ineligible_instances_are_never_picked() {
     for method in ALL {
         let mut set = weighted(&[("a", 3), ("b", 3), ("c", 0), ("d", 1), ("e", u32::MAX)]);
         set[1].healthy = false;
@@ -64,7 +64,7 @@ fn calls_in_flight_outlive_updates() {
 }
 
 #[test]
-fn errors_say_what_is_wrong() {
+fn errors_name_the_cause() {
     for method in ALL {
         let mut balancer = Balancer::new(method, 0).expect("settings in range");
         let mut says = |set: Vec<Instance>| {
@@ -114,7 +114,7 @@ fn bad_input_is_refused() {
 
 /// With the maximum instances and weights, no sum overflows and no method is slow.
 #[test]
-fn the_largest_set_is_held() {
+fn the_largest_set_does_not_overflow() {
     let set = alike(MAX_INSTANCES).into_iter().map(|one| Instance { weight: u32::MAX, ..one }).collect::<Vec<_>>();
     for method in ALL {
         let mut balancer = balancer(method, 0, set.clone());
@@ -127,7 +127,7 @@ fn the_largest_set_is_held() {
 
 /// A balancer can be shared between threads in a mutex.
 #[test]
-fn a_balancer_may_go_to_another_thread() {
+fn a_balancer_is_send() {
     fn is_send<T: Send>(_: T) {}
     is_send(balancer(Method::Ring, 0, alike(1)));
 }

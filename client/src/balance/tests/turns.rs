@@ -14,7 +14,7 @@ fn round_robin_is_exact_whatever_the_weights() {
 }
 
 #[test]
-fn round_robin_goes_on_where_it_was() {
+fn round_robin_keeps_its_position_across_updates() {
     let mut balancer = balancer(Method::RoundRobin, 0, weighted(&[("b", 1), ("d", 1), ("f", 1)]));
     while next(&mut balancer) != "b" {}
     balancer.update(weighted(&[("a", 1), ("b", 1), ("c", 1), ("d", 1), ("f", 1)])).expect("a sound set");
@@ -29,7 +29,7 @@ fn round_robin_goes_on_where_it_was() {
 
 /// Matches the example in the nginx commit that introduced the method, from any starting point.
 #[test]
-fn smooth_weighted_is_nginx_s() {
+fn smooth_weighted_matches_nginx() {
     let starts = (0..20).map(|seed| {
         let mut balancer = balancer(Method::SmoothWeighted, seed, weighted(&[("a", 5), ("b", 1), ("c", 1)]));
         sequence(&mut balancer, 14)
@@ -63,7 +63,7 @@ fn smooth_weighted_is_exact_and_even() {
 }
 
 #[test]
-fn smooth_weighted_goes_on_where_it_was() {
+fn smooth_weighted_keeps_its_position_across_updates() {
     let set = || weighted(&[("a", 5), ("b", 1), ("c", 1)]);
     let mut told_often = balancer(Method::SmoothWeighted, 3, set());
     let mut told_once = balancer(Method::SmoothWeighted, 3, set());
@@ -75,7 +75,7 @@ fn smooth_weighted_goes_on_where_it_was() {
 
 /// Credit built up next to a heavy instance does not skew the rotation after it leaves.
 #[test]
-fn a_heavy_instance_that_leaves_silences_nobody() {
+fn removing_a_heavy_instance_starves_no_other() {
     for calls in (1..2_000).step_by(97) {
         let mut balancer = balancer(Method::SmoothWeighted, 0, weighted(&[("b", 1), ("c", 1), ("heavy", 1_000)]));
         counts(&mut balancer, calls);

@@ -18,7 +18,7 @@ fn share(counts: &BTreeMap<String, usize>) -> f64 {
 }
 
 #[test]
-fn a_zone_keeps_what_it_can_take() {
+fn the_local_zone_takes_traffic_up_to_its_capacity() {
     for method in [Method::RoundRobin, Method::TwoChoices, Method::Rendezvous] {
         let mut balancer = Balancer::nearest_zone("near", method, 3).expect("settings in range");
         // Shares as in Envoy's docs for two priorities.

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_arguments_are_rejected() {
         assert_eq!(check(&args()).unwrap(), Kind::Put);
         type Harm = fn(&mut Bench);
         let harms: [(Harm, &str); 5] = [
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn people_and_programs_see_the_same_figures() {
+    fn text_and_json_report_the_same_figures() {
         let mut load = Load { seconds: 2.0, ..Default::default() };
         for millis in 1..=1_000 {
             load.latency.add(Duration::from_millis(millis));

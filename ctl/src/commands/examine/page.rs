@@ -167,7 +167,7 @@ broken{ 3
     }
 
     #[test]
-    fn quantiles_are_bounds_that_hold() {
+    fn quantiles_are_bucket_upper_bounds() {
         let page = Page::parse(TEXT);
         let a = page.histogram("took", &[("op", "a")]).unwrap();
         assert_eq!((a.quantile(0.5), a.quantile(0.9), a.quantile(0.95)), (Some(0.001), Some(0.001), Some(0.002)));

@@ -53,12 +53,12 @@ fn answer(picture: &mut Picture, member: usize) -> &mut pb::StatusResponse {
 }
 
 #[test]
-fn nothing_is_said_of_three_that_are_well() {
+fn a_healthy_cluster_has_no_findings() {
     assert_eq!(after(|_| {}), []);
 }
 
 #[test]
-fn what_is_wrong_is_named_with_what_to_do() {
+fn findings_include_a_remedy() {
     let mut picture = well();
     picture.members[0].status = Err("connection refused".to_owned());
     picture.members[2].status = status(3, 2, 10);
@@ -77,7 +77,7 @@ fn what_is_wrong_is_named_with_what_to_do() {
 }
 
 #[test]
-fn without_a_leader_that_comes_first() {
+fn a_missing_leader_is_reported_first() {
     let mut all: Vec<_> = (1..=3).map(|id| seen(id, Err("connection refused".to_owned()))).collect();
     all[0].status = status(1, 0, 5);
     let mut picture = picture(all);
@@ -88,7 +88,7 @@ fn without_a_leader_that_comes_first() {
 }
 
 #[test]
-fn members() {
+fn membership_problems_are_reported() {
     let register = |learner| {
         after(|picture| {
             picture.members.push(seen(4, Err("it has not told where it serves".to_owned())));
@@ -114,7 +114,7 @@ fn members() {
 }
 
 #[test]
-fn a_quota_that_is_nearly_used() {
+fn a_nearly_full_quota_is_reported() {
     let used = |size, in_use| {
         let mut picture = well();
         (answer(&mut picture, 0).db_size, answer(&mut picture, 0).db_size_in_use) = (size, in_use);
@@ -128,7 +128,7 @@ fn a_quota_that_is_nearly_used() {
 }
 
 #[test]
-fn clocks() {
+fn clock_skew_is_reported() {
     let apart = |ahead| {
         after(|picture| {
             picture.members[0].ahead = Some((-0.9, 0.1));
@@ -140,7 +140,7 @@ fn clocks() {
 }
 
 #[test]
-fn disks() {
+fn slow_or_full_disks_are_reported() {
     let page = |text: &str| {
         let page = Page::parse(text);
         after(|picture| picture.members[0].page = Some(page))
@@ -163,7 +163,7 @@ fn disks() {
 }
 
 #[test]
-fn certificates() {
+fn expiring_certificates_are_reported() {
     const DAY: i64 = 86_400;
     let life = |begun: i64, left: i64| {
         after(|picture| {
@@ -188,7 +188,7 @@ fn certificates() {
 }
 
 #[test]
-fn data() {
+fn history_size_and_user_problems_are_reported() {
     let history = |newest| {
         after(|picture| {
             answer(picture, 0).header.as_mut().unwrap().revision = newest;
@@ -222,7 +222,7 @@ fn asked(endpoint: &str, answer: Result<(u64, u64), &str>) -> Asked {
 }
 
 #[test]
-fn settings_of_the_caller() {
+fn client_setting_problems_are_reported() {
     let ask = |all: Vec<Asked>| after(|picture| picture.closer.asked = all);
     let two = |cluster| vec![asked("m1:2379", Ok((0xc1, 1))), asked("m2:2379", Ok((cluster, 2)))];
     assert_eq!((ask(two(0xc1)), ask(two(0xc2))), (vec![], vec![("clusters", Weight::Wrong)]));
@@ -241,7 +241,7 @@ fn settings_of_the_caller() {
 
 /// A member that is down is reported once, even if it is also an endpoint.
 #[test]
-fn what_was_told_is_not_told_again() {
+fn findings_are_not_duplicated() {
     let found = after(|picture| {
         picture.members[0].status = Err("connection refused".to_owned());
         let answers = [Err("connection refused"), Ok((0xc1, 2))];

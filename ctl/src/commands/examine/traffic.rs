@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_their_folders_are_counted() {
+    fn keys_and_their_prefixes_are_counted() {
         let mut tally = Tally::default();
         for key in ["/a/x", "/b/y", "/a/x", "/a/z", "plain"] {
             tally.add(Bytes::from_static(key.as_bytes()));

@@ -193,7 +193,7 @@ mod tests {
 
     /// A 200 ms stall at 500 requests per second delays the 100 requests due during it.
     #[tokio::test]
-    async fn a_stall_counts_for_all_that_were_due() {
+    async fn a_stall_delays_all_requests_due_during_it() {
         let load = load(Pace::new(Some(500.0), None, Some(250))).await;
         assert_eq!((load.latency.count(), load.failed(), load.errors["no"]), (249, 1, 1));
         assert!(load.latency.quantile(0.8) > 0.05, "{}", load.latency.quantile(0.8));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_rate_the_next_one_is_due_when_it_is_sent() {
+    async fn without_a_rate_latency_starts_at_send_time() {
         let load = load(Pace::new(None, None, Some(100))).await;
         assert_eq!(load.latency.count(), 99);
         assert!(load.latency.quantile(0.8) < 0.05, "{}", load.latency.quantile(0.8));

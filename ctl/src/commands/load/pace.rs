@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn due_times_do_not_wait_for_answers() {
+    fn the_schedule_is_independent_of_responses() {
         let mut pace = Pace::new(Some(100.0), Some(Duration::from_millis(25)), None);
         let begun = Instant::now();
         pace.begin(begun);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_by_time_by_number_and_when_told() {
+    fn a_run_ends_by_duration_count_or_request() {
         let begun = Instant::now();
         let mut pace = Pace::new(None, Some(Duration::from_secs(1)), Some(2));
         pace.begin(begun);

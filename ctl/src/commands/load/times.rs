@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_follow_each_other_and_are_narrow() {
+    fn buckets_are_contiguous_and_narrow() {
         let mut nanos = 0;
         for expected in 0..3_000 {
             assert_eq!(place(nanos), expected, "{nanos}");
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_times() {
+    fn statistics_match_known_samples() {
         let mut times = Times::default();
         (1..=1_000).for_each(|n| times.add(Duration::from_millis(n)));
         for (part, seconds) in [(0.5, 0.5), (0.99, 0.99), (0.999, 0.999)] {

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_told_apart() {
+    fn key_presses_are_decoded() {
         assert_eq!(decode(b"\x1b[C\x1bOD\x1b[Axk"), [Key::Right, Key::Left, Key::Keys]);
         for quit in [b"q", b"\x03", b"\x1b"] {
             assert_eq!(decode(quit), [Key::Quit]);

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_those_of_the_time_between() {
+    fn rates_cover_the_interval_between_samples() {
         let view = json(&View::new(&sample(10.0, 100, 50), &sample(12.0, 300, 250)));
         assert_eq!((&view["changes"], &view["leases"], &view["leader"]), (&100.0.into(), &4.into(), &"m2".into()));
         let member = &view["members"][0];
@@ -313,13 +313,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_restarted_counts_from_nothing() {
+    fn a_counter_reset_gives_a_zero_rate() {
         let view = json(&View::new(&sample(10.0, 500, 50), &sample(11.0, 3, 50)));
         assert_eq!(view["members"][0]["writes"], 0.0);
     }
 
     #[test]
-    fn columns_are_those_that_somebody_fills() {
+    fn only_columns_with_data_are_shown() {
         let mut view = View::new(&sample(10.0, 100, 50), &sample(12.0, 300, 250));
         let text = view.text(0);
         assert!(text.contains("WRITES/s") && !text.contains("READS/s"), "{text}");

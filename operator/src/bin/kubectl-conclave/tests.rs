@@ -124,7 +124,7 @@ fn look(objects: Objects) -> Look {
 }
 
 #[test]
-fn one_screen() {
+fn status_matches_the_golden_screen() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/bin/kubectl-conclave/golden/status.txt");
     let screen = status::screen(&look(objects()));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -135,7 +135,7 @@ fn one_screen() {
 
 /// From outside Kubernetes, all members may be unreachable.
 #[test]
-fn nobody_answers() {
+fn unreachable_members_are_still_listed() {
     let objects = objects();
     let answers = Answers::default();
     let seen = objects.observed(1_000, &answers, &Silences::default()).unwrap();
@@ -167,6 +167,6 @@ fn a_report_has_no_secret() {
 }
 
 #[test]
-fn the_command_line_fits_together() {
+fn the_command_tree_is_valid() {
     Cli::command().debug_assert();
 }

@@ -208,7 +208,7 @@ mod tests {
 
     /// A stalled output blocks no caller, and dropped lines are reported when it resumes.
     #[test]
-    fn nobody_waits_for_the_output() {
+    fn stalled_output_blocks_no_caller() {
         let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
         let stuck = written.lock().expect("nobody else has it yet");
         let output = Arc::clone(&written);
@@ -234,7 +234,7 @@ mod tests {
 
     /// Each kind has its own rate limit, and reads are disabled in this configuration.
     #[test]
-    fn too_many_of_a_kind() {
+    fn each_kind_has_its_own_rate_limit() {
         let counts = Arc::new(Audited::default());
         let audit = Audit::start(&config(Some(3)), Arc::clone(&counts), |_| Ok(())).expect("started");
         // If the second changes during the loop, twice as many are accepted.
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_not_written_is_counted_and_told() {
+    fn failed_writes_are_counted_and_reported() {
         let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
         let output = Arc::clone(&written);
         let write = move |line: &[u8]| match line {

@@ -19,7 +19,7 @@ fn op(request: Op) -> RequestOp {
 }
 
 #[test]
-fn golden() {
+fn line_format_is_stable() {
     let key = |text: &'static str| Bytes::from_static(text.as_bytes());
     let put = PutRequest { key: key("a\"b"), value: key("secret"), lease: 255, ..Default::default() };
     let delete = DeleteRangeRequest { key: key("c"), range_end: key("\0"), prev_kv: true };
@@ -53,7 +53,7 @@ fn golden() {
 
 /// A line's length is bounded, and it counts the omitted operations.
 #[test]
-fn a_long_transaction_is_cut() {
+fn long_transactions_are_truncated() {
     let get = |n: usize| op(Op::RequestRange(RangeRequest { key: vec![b'k'; n].into(), ..Default::default() }));
     let txn = TxnRequest { success: (0..1000).map(|_| get(1000)).collect(), ..Default::default() };
     let what = What::of(&Request::Txn(&txn));

@@ -43,7 +43,7 @@ fn forge(jwt: &Jwt, header: &str, claims: &str) -> String {
 }
 
 #[test]
-fn every_method_knows_its_own_tokens_and_no_others() {
+fn each_algorithm_accepts_only_its_own_tokens() {
     let tokens: Vec<_> = Method::ALL.iter().map(|method| signer(*method).sign("alice", 7).unwrap()).collect();
     for method in Method::ALL {
         let whole = signer(method);
@@ -62,7 +62,7 @@ fn every_method_knows_its_own_tokens_and_no_others() {
 }
 
 #[test]
-fn a_token_chooses_nothing() {
+fn a_token_cannot_choose_its_algorithm() {
     let rsa = signer(Method::Rs256);
     let claims = r#"{"username":"root","revision":1}"#;
     assert!(rsa.verify(forge(&rsa, r#"{"alg":"RS256"}"#, claims).as_bytes()).is_some());
@@ -82,7 +82,7 @@ fn a_token_chooses_nothing() {
 }
 
 #[test]
-fn what_was_altered_or_has_ended_is_nothing() {
+fn altered_or_expired_tokens_are_rejected() {
     let jwt = signer(Method::Es256);
     let token = jwt.sign("alice", 7).unwrap();
     for place in 0..token.len() {
@@ -100,7 +100,7 @@ fn what_was_altered_or_has_ended_is_nothing() {
 }
 
 #[test]
-fn keys_come_in_all_their_files() {
+fn keys_load_from_all_supported_formats() {
     let token = signer(Method::Rs256).sign("a", 1).unwrap();
     assert!(jwt(Method::Rs256, None, Some(key!("rsa.cert.pem"))).verify(token.as_bytes()).is_some());
     let token = jwt(Method::Rs256, Some(key!("rsa.pkcs8.pem")), None).sign("a", 1).unwrap();

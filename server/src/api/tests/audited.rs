@@ -35,7 +35,7 @@ fn lines<F: Future<Output = ()>>(reads: bool, test: impl FnOnce(Client) -> F) ->
 
 /// Every method is audited, including newly added ones.
 #[test]
-fn every_method_leaves_a_line() {
+fn every_method_is_audited() {
     let lines = lines(true, |client| async move {
         // Time out calls that wait for a lock or a leader, and avoid draining the member.
         let headers = [("grpc-timeout", "200m")];
@@ -58,7 +58,7 @@ fn every_method_leaves_a_line() {
 }
 
 #[test]
-fn what_only_looks_is_left_out() {
+fn reads_are_omitted_when_disabled() {
     let put = |key: &str| pb::PutRequest { key: bytes(key), value: bytes("canary"), lease: 0, ..Default::default() };
     let lines = lines(false, |client| async move {
         let range = pb::RangeRequest { key: bytes("a"), ..Default::default() };

@@ -58,13 +58,13 @@ fn failed(code: Code, text: &str) -> Result<Bytes, (Code, String)> {
 }
 
 #[test]
-fn a_message_in_one_frame() {
+fn a_single_frame_decodes() {
     assert_eq!(only(&[&framed(b"hello")]), Ok(Bytes::from_static(b"hello")));
     assert_eq!(only(&[&framed(b"")]), Ok(Bytes::new()));
 }
 
 #[test]
-fn a_message_cut_anywhere() {
+fn a_message_decodes_wherever_it_is_split() {
     let whole = framed(b"hello world");
     for first in 0..=whole.len() {
         for second in first..=whole.len() {
@@ -75,7 +75,7 @@ fn a_message_cut_anywhere() {
 }
 
 #[test]
-fn messages_of_a_stream_cut_at_random() {
+fn randomly_split_streams_decode() {
     let mut random = ChaCha8Rng::seed_from_u64(1);
     for _ in 0..500 {
         let sent: Vec<Vec<u8>> = (0..random.random_range(0..8))
@@ -98,7 +98,7 @@ fn messages_of_a_stream_cut_at_random() {
 }
 
 #[test]
-fn too_large() {
+fn oversized_messages_are_rejected() {
     let text = "grpc: received message larger than max (101 vs. 100)";
     // Rejected by its length prefix, before the body arrives.
     assert_eq!(only(&[&[0, 0, 0, 0, 101]]), failed(Code::ResourceExhausted, text));
@@ -108,7 +108,7 @@ fn too_large() {
 }
 
 #[test]
-fn cut_short() {
+fn truncated_messages_return_eof() {
     assert_eq!(only(&[]), failed(Code::Unknown, "EOF"));
     assert_eq!(only(&[&[0, 0, 0]]), failed(Code::Unknown, "unexpected EOF"));
     assert_eq!(only(&[&[0, 0, 0, 0, 5, b'a', b'b']]), failed(Code::Unknown, "unexpected EOF"));
@@ -117,7 +117,7 @@ fn cut_short() {
 }
 
 #[test]
-fn what_follows_the_only_message_is_passed_over() {
+fn data_after_a_unary_message_is_ignored() {
     let mut wire = framed(b"a");
     wire.extend(framed(b"b"));
     wire.extend([9, 9]);
@@ -125,7 +125,7 @@ fn what_follows_the_only_message_is_passed_over() {
 }
 
 #[test]
-fn compression_is_refused() {
+fn unsupported_compression_is_rejected() {
     let text = "grpc: compressed flag set with identity or empty encoding";
     assert_eq!(only(&[&[1, 0, 0, 0, 1, 7]]), failed(Code::Internal, text));
     let body = Pieces(VecDeque::from([Bytes::from_static(&[1, 0, 0, 0, 1, 7])]));
@@ -136,7 +136,7 @@ fn compression_is_refused() {
 }
 
 #[test]
-fn garbage() {
+fn random_bytes_do_not_panic() {
     let mut random = ChaCha8Rng::seed_from_u64(2);
     for _ in 0..2000 {
         let pieces: VecDeque<Bytes> = (0..random.random_range(0..5))
@@ -159,7 +159,7 @@ fn every_method_is_found_at_its_path() {
 }
 
 #[test]
-fn unknown_paths() {
+fn unknown_paths_return_unimplemented() {
     let refusal = |path| method::lookup(path).unwrap_err();
     let text = |path| refusal(path).text.into_owned();
     assert_eq!(refusal("/etcdserverpb.KV/Rangex").code, Code::Unimplemented);
@@ -170,7 +170,7 @@ fn unknown_paths() {
 }
 
 #[test]
-fn the_list_of_methods_is_the_descriptors() {
+fn method_list_matches_the_descriptors() {
     let listed: BTreeSet<String> =
         Method::ALL.iter().map(|method| format!("{}/{}", method.service(), method.name())).collect();
     let mut described = descriptors::methods(conclave_proto::DESCRIPTORS);
@@ -223,7 +223,7 @@ mod descriptors {
 }
 
 #[test]
-fn timeouts() {
+fn timeout_headers_are_parsed() {
     assert_eq!(metadata::timeout("5S"), Ok(Duration::from_secs(5)));
     assert_eq!(metadata::timeout("250m"), Ok(Duration::from_millis(250)));
     assert_eq!(metadata::timeout("99999999H"), Ok(Duration::from_nanos(u64::MAX)));
@@ -233,7 +233,7 @@ fn timeouts() {
 }
 
 #[test]
-fn idempotency_keys() {
+fn idempotency_key_headers_are_validated() {
     let key = |name: &'static str, value: &[u8]| {
         let mut headers = HeaderMap::new();
         headers.insert(name, http::HeaderValue::from_bytes(value).unwrap());
@@ -263,7 +263,7 @@ fn messages_in_headers_are_percent_encoded() {
 }
 
 #[test]
-fn every_code_is_read_as_it_was_written() {
+fn status_codes_round_trip() {
     assert_eq!(Status::read(&HeaderMap::new()), None);
     for (number, code) in Code::ALL.into_iter().enumerate() {
         assert_eq!(code as usize, number);
@@ -274,7 +274,7 @@ fn every_code_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_range_reply_reads_as_prost_would_write_it() {
+fn range_reply_encoding_matches_prost() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 7, revision: 300, raft_term: 0 };
     let mut random = ChaCha8Rng::seed_from_u64(3);
     for case in 0..300 {
@@ -335,7 +335,7 @@ fn prefix(framed: usize) -> [u8; 5] {
 }
 
 #[test]
-fn a_unary_body_is_its_pieces_and_trailers() {
+fn a_unary_body_yields_chunks_then_trailers() {
     let mut body = Body::unary(Framed::new(Bytes::from_static(b"x"), vec![Bytes::from_static(b"y")]));
     let mut next = || run(std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)));
     assert_eq!(next().unwrap().unwrap().into_data().unwrap(), "x");

@@ -65,7 +65,7 @@ fn of(held: AcquireResponse) -> ReleaseRequest {
 
 /// A waiter whose lease has ended must not be granted the lock (a former etcd bug).
 #[test]
-fn who_lost_its_lease_has_no_turn() {
+fn a_waiter_with_a_revoked_lease_is_not_granted_the_lock() {
     on_a_member(|client| async move {
         grant(&client, 1).await;
         grant(&client, 2).await;
@@ -79,7 +79,7 @@ fn who_lost_its_lease_has_no_turn() {
 }
 
 #[test]
-fn as_many_wait_as_there_are_seats() {
+fn waiter_count_is_limited() {
     on_a_member(|client| async move {
         for id in 1..=3 {
             grant(&client, id).await;
@@ -104,7 +104,7 @@ fn as_many_wait_as_there_are_seats() {
 }
 
 #[test]
-fn a_place_goes_back_with_the_request_for_the_next() {
+fn an_acquire_can_release_an_earlier_key() {
     on_a_member(|client| async move {
         grant(&client, 1).await;
         grant(&client, 2).await;

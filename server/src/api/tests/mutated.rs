@@ -58,7 +58,7 @@ async fn send(client: &Client, path: &str, message: Vec<u8>) {
 }
 
 #[test]
-fn no_request_does_harm() {
+fn mutated_requests_leave_the_member_serving() {
     // `CONCLAVE_SEED` selects other mutations.
     let seed = std::env::var("CONCLAVE_SEED").map_or(1, |seed| seed.parse().expect("CONCLAVE_SEED is a number"));
     on_a_member(|client| async move {

@@ -242,7 +242,7 @@ pub(super) fn on_a_watched_member<F: Future>(
 }
 
 #[test]
-fn keys_and_headers() {
+fn kv_calls_return_keys_and_headers() {
     on_a_member(|client| async move {
         assert_eq!(client.put("a", "1").await, 2);
         assert_eq!(client.put("b", "2").await, 3);
@@ -266,7 +266,7 @@ fn keys_and_headers() {
 }
 
 #[test]
-fn refusals() {
+fn invalid_requests_return_etcd_errors() {
     on_a_member(|client| async move {
         let refused = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &pb::PutRequest::default()).await;
         assert_eq!(refused.unwrap_err(), "etcdserver: key is not provided");
@@ -297,7 +297,7 @@ fn get(name: &str) -> pb::RequestOp {
 }
 
 #[test]
-fn transactions() {
+fn transactions_branch_and_enforce_limits() {
     on_a_member(|client| async move {
         let path = "/etcdserverpb.KV/Txn";
         let put = pb::PutRequest { key: bytes("a"), value: bytes("1"), ..Default::default() };
@@ -328,7 +328,7 @@ fn transactions() {
 /// The branch not taken must not cause an error, and a negative revision next to a valid one must not be mistaken for
 /// corruption.
 #[test]
-fn a_read_only_txn_is_judged_by_the_branch_it_takes() {
+fn a_read_only_txn_validates_only_the_branch_taken() {
     on_a_member(|client| async move {
         client.put("a", "1").await;
         client.put("a", "2").await;
@@ -366,7 +366,7 @@ fn a_retry_with_the_same_key_writes_once() {
 }
 
 #[test]
-fn a_range_in_chunks_is_the_range() {
+fn a_streamed_range_equals_the_unary_range() {
     on_a_member(|client| async move {
         for number in 0..300 {
             client.put(&format!("k{number:03}"), &"v".repeat(number % 50)).await;
@@ -425,7 +425,7 @@ fn create(key: &str, range_end: &str, watch_id: i64) -> pb::WatchRequest {
 }
 
 #[test]
-fn watching() {
+fn watch_streams_deliver_events_and_progress() {
     on_a_member(|client| async move {
         let (requests, mut replies) = client.open("/etcdserverpb.Watch/Watch", &[]).await;
         requests.send(&create("a", "", 0));
@@ -461,7 +461,7 @@ fn watching() {
 
 /// etcd checked only the first key of the range (GHSA-xg4h-6gfc-h4m8).
 #[test]
-fn a_watch_needs_a_right_to_all_that_it_tells() {
+fn a_watch_needs_permission_for_its_entire_range() {
     on_a_member(|client| async move {
         for name in ["root", "reader"] {
             let add = pb::AuthUserAddRequest { name: name.to_owned(), password: "pw".to_owned(), ..Default::default() };
@@ -489,7 +489,7 @@ fn a_watch_needs_a_right_to_all_that_it_tells() {
 }
 
 #[test]
-fn a_large_body_reaches_each_watcher_whole() {
+fn large_events_reach_every_watcher_intact() {
     on_a_member(|client| async move {
         let (requests, mut replies) = client.open("/etcdserverpb.Watch/Watch", &[]).await;
         for id in 1..=3 {
@@ -511,7 +511,7 @@ fn a_large_body_reaches_each_watcher_whole() {
 }
 
 #[test]
-fn leases() {
+fn lease_calls_cover_the_lease_lifecycle() {
     on_a_member(|client| async move {
         let grant = pb::LeaseGrantRequest { id: 0, ttl: 1 };
         let granted: pb::LeaseGrantResponse = client.unary("/etcdserverpb.Lease/LeaseGrant", &grant).await.unwrap();
@@ -551,7 +551,7 @@ fn leases() {
 }
 
 #[test]
-fn alarms() {
+fn alarms_block_writes_until_disarmed() {
     on_a_member(|client| async move {
         let alarm = async |action, kind| {
             let request = pb::AlarmRequest { action, member_id: 9, alarm: kind };
@@ -606,7 +606,7 @@ fn alarms() {
 }
 
 #[test]
-fn status_and_members() {
+fn status_and_member_list_describe_the_member() {
     on_a_member(|client| async move {
         client.put("a", "1").await;
         // A new cluster decides its version a moment after it has a leader.
@@ -634,7 +634,7 @@ fn status_and_members() {
 }
 
 #[test]
-fn streams_end() {
+fn streams_end_with_the_right_status() {
     on_a_member(|client| async move {
         let deadline = [("grpc-timeout", "1n")];
         let (_requests, mut replies) = client.open("/etcdserverpb.Watch/Watch", &deadline).await;
@@ -660,7 +660,7 @@ fn streams_end() {
 
 /// With `StopGRPCServiceOnDefrag`, health watchers see the start and end of a defragmentation.
 #[test]
-fn a_store_that_is_compacted_keeps_clients_away() {
+fn health_is_not_serving_during_defragmentation() {
     on_a_member(|client| async move {
         let (requests, mut told) = client.open("/grpc.health.v1.Health/Watch", &[]).await;
         requests.send(&HealthCheckRequest::default());

@@ -81,7 +81,7 @@ fn attributes(attributes: &[KeyValue]) -> Vec<String> {
 }
 
 #[test]
-fn a_call_is_a_part_of_its_callers_trace() {
+fn a_call_joins_its_callers_trace() {
     let (address, received) = collector();
     let (service_name, instance_id) = ("things".to_owned(), "m1".to_owned());
     let config = TracesConfig { address, service_name, instance_id, per_million: 0 };

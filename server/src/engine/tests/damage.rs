@@ -115,7 +115,7 @@ fn a_flipped_bit_in_a_table_is_never_served() {
 /// Only corruption of the last record counts as an interrupted write. All families then roll back to the previous
 /// flush, and the log is replayed from there, or `node/recovery.rs` detects the gap.
 #[test]
-fn a_flipped_bit_in_the_manifest_is_refused_or_takes_the_store_back_to_a_flush() {
+fn a_manifest_bit_flip_is_rejected_or_rolls_back_to_a_flush() {
     let folder = tempfile::tempdir().unwrap();
     let sound_path = folder.path().join("sound");
     let flushed = write_store(&sound_path);
@@ -142,7 +142,7 @@ fn a_flipped_bit_in_the_manifest_is_refused_or_takes_the_store_back_to_a_flush()
 
 /// RocksDB's reader loops forever on such a record.
 #[test]
-fn a_manifest_with_a_type_of_a_recycled_log_is_refused() {
+fn a_recycled_record_type_in_the_manifest_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     write_store(folder.path());
     let manifest = folder.path().join(files(folder.path(), |name| name.starts_with("MANIFEST")).pop().unwrap());
@@ -158,7 +158,7 @@ fn a_manifest_with_a_type_of_a_recycled_log_is_refused() {
 
 /// This must count as corruption, because an I/O error would not trigger recovery from other members.
 #[test]
-fn an_empty_name_of_the_manifest_is_damage() {
+fn an_empty_current_file_is_corruption() {
     let folder = tempfile::tempdir().unwrap();
     write_store(folder.path());
     fs::write(folder.path().join("CURRENT"), "").unwrap();
@@ -168,7 +168,7 @@ fn an_empty_name_of_the_manifest_is_damage() {
 
 /// After any truncated manifest write, the store opens at an earlier flush.
 #[test]
-fn a_manifest_that_was_cut_short_is_not_refused() {
+fn a_truncated_manifest_opens_at_an_earlier_flush() {
     let folder = tempfile::tempdir().unwrap();
     let sound_path = folder.path().join("sound");
     let flushed = write_store(&sound_path);
@@ -185,7 +185,7 @@ fn a_manifest_that_was_cut_short_is_not_refused() {
 }
 
 #[test]
-fn a_table_that_is_short_or_missing_is_refused() {
+fn a_truncated_or_missing_table_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let sound_path = folder.path().join("sound");
     let sound = write_store(&sound_path).pop().unwrap();
@@ -203,7 +203,7 @@ fn a_table_that_is_short_or_missing_is_refused() {
 }
 
 #[test]
-fn tables_without_their_head_are_not_swept_away() {
+fn tables_are_kept_when_the_current_file_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     write_store(folder.path());
     fs::remove_file(folder.path().join("CURRENT")).unwrap();
@@ -214,7 +214,7 @@ fn tables_without_their_head_are_not_swept_away() {
 }
 
 #[test]
-fn a_store_of_a_newer_version_says_so() {
+fn a_store_from_a_newer_version_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
@@ -225,7 +225,7 @@ fn a_store_of_a_newer_version_says_so() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_made_says_so() {
+fn a_directory_creation_error_names_the_path() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, b"").unwrap();
@@ -234,7 +234,7 @@ fn a_folder_that_cannot_be_made_says_so() {
 }
 
 #[test]
-fn a_table_that_is_gone_is_noticed_before_it_is_read() {
+fn a_missing_table_is_detected_before_it_is_read() {
     let folder = tempfile::tempdir().unwrap();
     write_store(folder.path());
     let table = folder.path().join(files(folder.path(), |name| name.ends_with(".sst")).pop().unwrap());

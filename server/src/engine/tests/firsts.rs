@@ -31,7 +31,7 @@ fn change(batch: &mut Batch, model: &mut Model, rng: &mut ChaCha8Rng) {
 }
 
 #[test]
-fn old_views_and_new_stores_find_what_they_hold() {
+fn seeks_match_the_model_in_old_and_new_views() {
     let temp = tempfile::tempdir().unwrap();
     for engine in [Engine::open(&temp.path().join("kv"), &small()).unwrap(), Engine::memory()] {
         let (mut rng, mut model) = (ChaCha8Rng::seed_from_u64(23), Model::new());
@@ -56,7 +56,7 @@ fn old_views_and_new_stores_find_what_they_hold() {
 }
 
 #[test]
-fn the_store_is_seldom_asked_where_there_is_room_and_the_room_is_kept() {
+fn a_larger_seek_cache_saves_store_reads() {
     let asked_with = |bound: usize| {
         let (mut rng, mut model) = (ChaCha8Rng::seed_from_u64(24), Model::new());
         let (engine, recent, asked) = (Engine::memory(), Recent::new(bound), Cell::new(0));

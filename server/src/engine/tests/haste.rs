@@ -14,7 +14,7 @@ fn keys(view: &View, from: u32) -> usize {
 }
 
 #[test]
-fn it_gives_up_at_a_long_run_of_deleted_keys_only() {
+fn a_bounded_scan_aborts_only_on_a_long_tombstone_run() {
     let temp = tempfile::tempdir().unwrap();
     let engine = Engine::open(&temp.path().join("kv"), &EngineOptions::default()).unwrap();
     let mut batch = Batch::new(engine.view());

@@ -19,7 +19,7 @@ fn entry(rng: &mut ChaCha8Rng) -> (String, Option<Bytes>) {
 }
 
 #[test]
-fn the_writer_reads_what_it_wrote_and_a_view_what_was_there() {
+fn the_writer_sees_its_writes_and_views_stay_unchanged() {
     let mut rng = ChaCha8Rng::seed_from_u64(21);
     let engine = Engine::memory();
     let (mut model, mut earlier) = (BTreeMap::new(), (engine.view(), BTreeMap::new()));
@@ -56,7 +56,7 @@ fn the_writer_reads_what_it_wrote_and_a_view_what_was_there() {
 }
 
 #[test]
-fn what_is_remembered_is_bounded_and_what_was_written_last_is_there() {
+fn the_cache_is_bounded_and_holds_recent_writes() {
     let mut rng = ChaCha8Rng::seed_from_u64(22);
     let engine = Engine::memory();
     let recent = Recent::new(BOUND);

@@ -44,7 +44,7 @@ fn first_and_count(engine: &Engine, family: Family) -> (i64, i64) {
 }
 
 #[test]
-fn files_go_at_once_and_the_rest_when_it_is_rewritten() {
+fn file_deletion_and_rewriting_reclaim_history() {
     const NEWEST: i64 = 30_000;
     let folder = tempfile::tempdir().unwrap();
     let engine = Engine::open(folder.path(), &small()).unwrap();
@@ -66,7 +66,7 @@ fn files_go_at_once_and_the_rest_when_it_is_rewritten() {
 }
 
 #[test]
-fn a_floor_that_rises_in_small_steps_is_not_paid_at_each() {
+fn small_floor_increases_do_not_trigger_a_rewrite() {
     let folder = tempfile::tempdir().unwrap();
     let engine = Engine::open(folder.path(), &small()).unwrap();
     write_revisions(&engine, 1..=1_000, 10, 10);
@@ -84,7 +84,7 @@ fn a_floor_that_rises_in_small_steps_is_not_paid_at_each() {
 
 /// History that is in memtables when the floor rises is dropped after it is flushed.
 #[test]
-fn unflushed_history_goes_later() {
+fn unflushed_history_is_dropped_after_a_flush() {
     let folder = tempfile::tempdir().unwrap();
     let engine = Engine::open(folder.path(), &small()).unwrap();
     write_revisions(&engine, 1..=1_000, 10, 10);
@@ -109,7 +109,7 @@ fn on_cpu() -> Duration {
 /// design.md: below 400 MB with a million keys; space back within 60 s of a compaction of a million revisions.
 #[test]
 #[ignore = "a minute of work; run it alone, since it measures the process"]
-fn a_million_keys_fit_and_a_million_revisions_go() {
+fn a_million_keys_meet_the_memory_and_reclaim_targets() {
     const MILLION: i64 = 1_000_000;
     let folder = tempfile::tempdir().unwrap();
     let engine = Engine::open(folder.path(), &EngineOptions::default()).unwrap();

@@ -33,7 +33,7 @@ fn fresh(engine: &Engine, before: &Model) -> (Replacement, Model) {
 }
 
 #[test]
-fn it_takes_everything_at_once_and_leaves_views_alone() {
+fn replacement_is_atomic_and_preserves_open_views() {
     let folder = tempfile::tempdir().unwrap();
     for (seed, engine) in [Engine::memory(), Engine::open(folder.path(), &small()).unwrap()].into_iter().enumerate() {
         let mut rng = ChaCha8Rng::seed_from_u64(seed as u64);
@@ -60,7 +60,7 @@ fn it_takes_everything_at_once_and_leaves_views_alone() {
 }
 
 #[test]
-fn a_crash_leaves_the_old_or_the_new() {
+fn a_crash_leaves_the_old_or_the_new_store() {
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let twin = MemoryEngine::new(seed);
@@ -76,7 +76,7 @@ fn a_crash_leaves_the_old_or_the_new() {
 
 /// Reopens the directory as a crash at each step of the replacement would leave it.
 #[test]
-fn rocksdb_opens_what_a_death_leaves() {
+fn rocksdb_reopens_after_a_crash_at_each_step() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
     let mut rng = ChaCha8Rng::seed_from_u64(9);

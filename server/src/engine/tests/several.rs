@@ -33,7 +33,7 @@ fn on_both_engines(check: impl Fn(&Engine)) {
 }
 
 #[test]
-fn together_they_hold_what_each_holds_alone() {
+fn multi_get_matches_single_gets() {
     on_both_engines(|engine| {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         for _ in 0..1_000 {
@@ -58,7 +58,7 @@ fn together_they_hold_what_each_holds_alone() {
 }
 
 #[test]
-fn a_read_ends_soon_behind_enough_bytes_and_not_before() {
+fn multi_get_stops_at_the_byte_limit() {
     on_both_engines(|engine| {
         let batch = Batch::new(engine.view());
         for step in [1, 20] {

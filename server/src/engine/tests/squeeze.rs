@@ -33,7 +33,7 @@ fn contents(engine: &Engine) -> Vec<(Family, Vec<u8>, Bytes)> {
 }
 
 #[test]
-fn garbage_goes_and_nothing_else() {
+fn defragmentation_removes_only_garbage() {
     let temp = tempfile::tempdir().unwrap();
     let engine = Engine::open(&temp.path().join("kv"), &options()).unwrap();
     let fresh = engine.size().on_disk;

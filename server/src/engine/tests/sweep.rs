@@ -13,7 +13,7 @@ fn write(engine: &Engine, keys: &[Vec<u8>], byte: u8) {
 }
 
 #[test]
-fn it_sees_its_view_once_whatever_is_written_between_its_cursors() {
+fn a_sweep_ignores_concurrent_writes() {
     let folder = tempfile::tempdir().unwrap();
     // Each key is the immediate successor of the previous one.
     let keys: Vec<_> = (1..5 * RENEWED_BYTES / VALUE / 2).map(|length| vec![0; length]).collect();

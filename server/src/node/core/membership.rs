@@ -223,7 +223,7 @@ mod tests {
 
     /// Every change that `Configuration` accepts gives the same result in raft-rs.
     #[test]
-    fn libraries_agree() {
+    fn configuration_changes_match_raft_rs() {
         let (mut taken, mut joint) = (0, 0);
         for seed in 0..200 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_comes_out_as_it_went_in() {
+    fn configuration_entries_round_trip() {
         let mut wrapped = to_raft(Change::Voter(MemberId(3)));
         wrapped.context = Bytes::from_static(b"entry");
         let bytes = wrapped.write_to_bytes().expect("encodes");

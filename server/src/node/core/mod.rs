@@ -552,7 +552,7 @@ mod tests {
 
     /// A follower must not panic if it loses its leader after 195 of 200 ticks (simulator seed 10057).
     #[test]
-    fn patience_is_never_as_long_as_raft_forbids() {
+    fn the_election_timeout_stays_within_raft_bounds() {
         for (elapsed, rest, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {
             assert_eq!(stands_at(elapsed, rest, 100), expected);
         }

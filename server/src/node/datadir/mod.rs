@@ -20,7 +20,7 @@
 //! - Only one process uses the directory. It is locked with `flock` while a [`DataDir`] or [`FreshDir`] exists, and the
 //!   kernel unlocks it if the process dies (`a_second_process_is_refused`).
 //! - A foreign directory is not modified. Without an identity it must contain no reserved name; unrelated files are
-//!   ignored (`a_folder_that_is_not_ours_is_left_alone`).
+//!   ignored (`a_foreign_directory_is_left_untouched`).
 //! - A lost log is never mistaken for a first start. The identity is durable before the first Raft write, and records
 //!   when the log exists (`crash_at_every_call_of_the_identity` in the test crate).
 //! - A peer's incarnation is durable before its first message is accepted, and is never replaced

@@ -40,7 +40,7 @@ fn names(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_member_comes_back_as_itself() {
+fn identity_survives_reopening() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("deep/down/data");
     let mut dir = found(&path);
@@ -71,7 +71,7 @@ fn a_second_process_is_refused() {
 }
 
 #[test]
-fn a_folder_that_is_not_ours_is_left_alone() {
+fn a_foreign_directory_is_left_untouched() {
     let temp = tempfile::tempdir().unwrap();
     fs::create_dir(temp.path().join("lost+found")).unwrap();
     fs::write(temp.path().join("identity.new"), "half").unwrap();
@@ -86,14 +86,14 @@ fn a_folder_that_is_not_ours_is_left_alone() {
 }
 
 #[test]
-fn a_loose_folder_is_reported() {
+fn loose_directory_permissions_are_reported() {
     let temp = tempfile::tempdir().unwrap();
     fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o750)).unwrap();
     assert_eq!(found(temp.path()).loose_permissions(), Some(0o750));
 }
 
 #[test]
-fn a_damaged_identity_is_not_believed() {
+fn a_damaged_identity_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     drop(found(temp.path()));
     fs::remove_file(temp.path().join("identity.copy")).unwrap();
@@ -116,7 +116,7 @@ fn a_damaged_identity_is_not_believed() {
 
 /// Files written by version 0.1 must always stay readable.
 #[test]
-fn golden_identity() {
+fn identity_format_is_stable() {
     let temp = tempfile::tempdir().unwrap();
     let io = RealIo::new(temp.path());
     let written = Identity { created_by: "0.1.0".to_owned(), ..identity() };
@@ -155,7 +155,7 @@ fn an_incarnation_is_never_replaced() {
 }
 
 #[test]
-fn damaged_peers_are_not_believed() {
+fn a_damaged_known_peers_file_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = found(temp.path());
     dir.known_peers().unwrap().remember(MemberId(7), 0xabc).unwrap();
@@ -173,7 +173,7 @@ fn damaged_peers_are_not_believed() {
 
 /// The marker either reads back intact or is reported as damaged.
 #[test]
-fn unfinished_work_is_read_back() {
+fn the_unfinished_marker_round_trips_or_is_rejected() {
     use super::super::log::LogIo;
     let temp = tempfile::tempdir().unwrap();
     let io = RealIo::new(temp.path());
@@ -208,7 +208,7 @@ fn unfinished_work_is_read_back() {
 }
 
 #[test]
-fn the_log_may_stand_on_another_disk() {
+fn the_log_can_use_a_separate_directory() {
     let temp = tempfile::tempdir().unwrap();
     let (data, log) = (temp.path().join("data"), temp.path().join("fast/log"));
     let open = |data: &Path| DataDir::open_with_log(data, Some(&log)).unwrap();
@@ -231,7 +231,7 @@ fn the_log_may_stand_on_another_disk() {
 }
 
 #[test]
-fn one_copy_mends_the_other() {
+fn one_copy_repairs_the_other() {
     let temp = tempfile::tempdir().unwrap();
     found(temp.path()).known_peers().unwrap().remember(MemberId(7), 0xabc).unwrap();
     for name in ["identity", "identity.copy", "known-peers", "known-peers.copy"] {
@@ -246,7 +246,7 @@ fn one_copy_mends_the_other() {
 }
 
 #[test]
-fn golden_members() {
+fn members_file_format_is_stable() {
     let temp = tempfile::tempdir().unwrap();
     let members = [10, 11].map(|id| (MemberId(id), vec![format!("http://m{id}:2380")])).into();
     let roster = crate::node::Roster { members, learners: [MemberId(11)].into(), ..Default::default() };

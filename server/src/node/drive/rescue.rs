@@ -162,7 +162,7 @@ mod tests {
     const M: MemberId = MemberId(7);
 
     #[test]
-    fn a_target_is_told_after_a_round_of_this_term_only() {
+    fn a_recovery_target_needs_a_read_round_in_the_current_term() {
         let mut rescues = Rescues::new(1_000);
         let ask = |rescues: &mut Rescues, now_ms, question, term, last, ticket| {
             rescues.ask(now_ms, (M, question), (Term(term), LogIndex(last)), Ticket(ticket))

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_slower_than_the_others_for_long_gives_way() {
+    fn a_persistently_slow_leader_resigns() {
         assert_eq!(offers(&[500], 10), [2_030, 12_030]);
         assert_eq!(offers(&[60_000], 10), [2_000, 12_000], "a disk that hangs");
         for (own, others) in [(&[500][..], 200), (&[90], 10), (&[1_500, 10], 10), (&[10], 500), (&[500], 60_000)] {

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_change_waits_with_it() {
+    fn entries_after_a_withheld_change_are_also_withheld() {
         let mut withheld = Withheld::default();
         withheld.add(entries(1..3), None);
         assert_eq!(withheld.release(0), entries(1..3), "nothing is durable, and nothing has to be");

@@ -169,7 +169,7 @@ mod tests {
     use crate::node::log::{HardState, LogBatch, LogOptions, LogStore, RealIo};
 
     #[test]
-    fn a_file_that_got_shorter_is_a_failure_only_while_the_log_has_it() {
+    fn a_shrunken_file_fails_only_while_it_is_part_of_the_log() {
         let folder = tempfile::tempdir().expect("a folder");
         let options = LogOptions { segment_bytes: LogOptions::MIN_SEGMENT_BYTES, log_id: 1, must_exist: false };
         let (mut store, _) = LogStore::open(RealIo::new(folder.path()), options).expect("a log");

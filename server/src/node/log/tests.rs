@@ -27,7 +27,7 @@ fn batch(ready: u64, state: HardState, entries: Vec<LogEntry>) -> LogBatch {
 }
 
 #[test]
-fn what_was_persisted_is_read_back() {
+fn persisted_entries_are_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, recovered) = open(dir.path());
     assert_eq!((recovered.first, recovered.last, recovered.epoch), (LogIndex(1), LogIndex(0), 1));
@@ -81,7 +81,7 @@ fn a_conflicting_tail_is_replaced() {
 }
 
 #[test]
-fn segments_are_used_again() {
+fn segments_are_reused() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(dir.path());
     for n in 1..=500 {
@@ -99,7 +99,7 @@ fn segments_are_used_again() {
 }
 
 #[test]
-fn a_reset_log_begins_behind_the_snapshot() {
+fn a_reset_log_starts_after_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(dir.path());
     let _ = store.persist(&batch(1, state(2, 0, 5), (1..=90).map(|n| entry(n, 2, 400)).collect())).unwrap();
@@ -113,7 +113,7 @@ fn a_reset_log_begins_behind_the_snapshot() {
 }
 
 #[test]
-fn merged_batches_keep_what_counts() {
+fn merged_batches_keep_the_latest_entries_and_state() {
     let mut first = batch(1, state(1, 0, 0), (1..=5).map(|n| entry(n, 1, 1)).collect());
     first.merge(LogBatch { ready: 2, hard_state: Some(state(2, 1, 1)), ..LogBatch::default() });
     first.merge(LogBatch { ready: 3, entries: (4..=4).map(|n| entry(n, 2, 1)).collect(), ..LogBatch::default() });
@@ -131,7 +131,7 @@ fn merged_batches_keep_what_counts() {
 
 /// Files written by version 0.1 must always stay readable. Covers each record type and both positions of each slot.
 #[test]
-fn golden_files() {
+fn log_file_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(dir.path());
     let kinds = [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2];
@@ -184,7 +184,7 @@ fn golden_files_are_read() {
 
 /// The two watermark slots alternate, so the previous watermark survives while the next is written.
 #[test]
-fn marks_take_turns() {
+fn watermark_slots_alternate() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(dir.path());
     let counters = || {
@@ -217,7 +217,7 @@ fn rotten(dir: &std::path::Path) -> LogStore<RealIo> {
 }
 
 #[test]
-fn rot_is_named_by_who_reads_and_by_who_opens() {
+fn both_read_and_open_report_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let read = rotten(dir.path()).reader().read(LogIndex(1), LogIndex(4), u64::MAX);
     assert!(matches!(read, Err(ReadError::Rotten(_))), "{read:?}");
@@ -225,7 +225,7 @@ fn rot_is_named_by_who_reads_and_by_who_opens() {
 }
 
 #[test]
-fn what_is_put_aside_is_what_was_found() {
+fn quarantined_files_are_unmodified() {
     let dir = tempfile::tempdir().unwrap();
     drop(rotten(dir.path()));
     let read = |name: &String| std::fs::read(dir.path().join(name)).unwrap();
@@ -235,7 +235,7 @@ fn what_is_put_aside_is_what_was_found() {
 }
 
 #[test]
-fn a_log_that_lost_files_is_not_begun_anew() {
+fn a_log_with_missing_files_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let opened = |must_exist| LogStore::open(RealIo::new(dir.path()), LogOptions { must_exist, ..SMALL });
     assert!(matches!(opened(true), Err(OpenError::Missing)));

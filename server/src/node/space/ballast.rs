@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_held_until_it_is_let_go() {
+    fn ballast_reserves_space_until_released() {
         let temp = tempfile::tempdir().expect("a folder");
         let ballast = Ballast::of(temp.path());
         assert!(!ballast.let_go(), "there is none");

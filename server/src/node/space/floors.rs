@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floors() {
+    fn thresholds_scale_with_disk_size() {
         let large = Floors::of(100 << 30);
         assert_eq!(large, Floors { scarce: 256 << 20, ample: 320 << 20, ballast: 256 << 20, last: 32 << 20 });
         let small = Floors::of(800 << 20);

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_looked_before_anybody_asks() {
+    fn free_space_is_measured_at_startup() {
         let temp = tempfile::tempdir().expect("a folder");
         let watch = watch(temp.path());
         let space = watch.facts.read();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_gone_changes_nothing() {
+    fn a_missing_directory_keeps_the_last_measurement() {
         let temp = tempfile::tempdir().expect("a folder");
         let mut watch = watch(temp.path());
         let before = watch.facts.read();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stops_at_once() {
+    fn the_monitor_stops_on_request() {
         let temp = tempfile::tempdir().expect("a folder");
         let watch = watch(temp.path());
         let facts = Arc::clone(&watch.facts);

@@ -48,7 +48,7 @@ fn names(io: &MemoryIo) -> Vec<String> {
 }
 
 #[test]
-fn chunks_become_a_staged_archive_that_stays_until_it_is_let_go() {
+fn a_staged_snapshot_persists_until_discarded() {
     let io = MemoryIo::default();
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
     let mut archive = archive(10);
@@ -82,7 +82,7 @@ fn chunks_become_a_staged_archive_that_stays_until_it_is_let_go() {
 }
 
 #[test]
-fn a_start_removes_an_archive_that_was_put_in() {
+fn startup_removes_an_installed_snapshot() {
     let (io, mut archive) = (MemoryIo::default(), archive(10));
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
     let (session, _) = staging.begin(archive.meta(), Term(3), LogIndex(4)).unwrap();
@@ -94,7 +94,7 @@ fn a_start_removes_an_archive_that_was_put_in() {
 }
 
 #[test]
-fn of_two_senders_the_newer_leader_counts() {
+fn the_sender_with_the_newer_term_wins() {
     let mut staging = Staging::open(MemoryIo::default(), CLUSTER).unwrap();
     let (mut first, mut second) = (archive(10), archive(9));
     let (older, _) = staging.begin(first.meta(), Term(5), LogIndex(4)).unwrap();
@@ -112,7 +112,7 @@ fn of_two_senders_the_newer_leader_counts() {
 }
 
 #[test]
-fn what_is_of_no_use_or_wrong_is_refused() {
+fn unneeded_or_invalid_snapshots_are_rejected() {
     let io = MemoryIo::default();
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
     let mut sound = archive(10);
@@ -160,7 +160,7 @@ fn meta(index: u64, term: Term) -> ArchiveMeta {
 }
 
 #[test]
-fn an_archive_is_taken_once_and_put_in_only_behind_a_log_that_begins_anew() {
+fn a_snapshot_is_accepted_once_and_installed_after_the_log_reset() {
     let mut group = group();
     let now_ms = group.now_ms;
     let term = group.running(3).driver.standing().term;
@@ -213,7 +213,7 @@ fn an_archive_is_taken_once_and_put_in_only_behind_a_log_that_begins_anew() {
 }
 
 #[test]
-fn a_membership_that_raft_would_not_bear_is_ignored() {
+fn a_snapshot_with_invalid_membership_is_ignored() {
     let mut group = group();
     let now_ms = group.now_ms;
     let term = group.running(3).driver.standing().term;
@@ -230,7 +230,7 @@ fn a_membership_that_raft_would_not_bear_is_ignored() {
 }
 
 #[test]
-fn the_log_behind_a_delivered_archive_stays_until_its_follower_is_level() {
+fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
     let engine = Engine::memory();
     let mut state = State::open(engine);
     state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
@@ -270,7 +270,7 @@ fn the_log_behind_a_delivered_archive_stays_until_its_follower_is_level() {
 }
 
 #[test]
-fn a_change_that_is_applied_behind_a_later_archive_is_no_news_for_raft() {
+fn a_change_superseded_by_a_snapshot_is_not_passed_to_raft() {
     let mut group = group();
     group.change(1, Kind::MemberRemove(MemberRemove { id: 2, strict: false }));
     while !group.network.is_empty() {
@@ -308,7 +308,7 @@ fn learner_takes_an_archive(group: &mut Group) -> LogIndex {
 }
 
 #[test]
-fn a_learner_is_not_ready_before_its_archive_is_put_in() {
+fn a_learner_is_not_ready_until_its_snapshot_is_installed() {
     let mut group = with_learner();
     let index = learner_takes_an_archive(&mut group);
     let learner = |group: &mut Group| {
@@ -325,7 +325,7 @@ fn a_learner_is_not_ready_before_its_archive_is_put_in() {
 }
 
 #[test]
-fn no_learner_is_asked_to_confirm_a_read() {
+fn learners_do_not_confirm_reads() {
     let mut group = with_learner();
     for reader in [1, 2] {
         let said = group.drive(reader, vec![Input::Read(vec![Ticket(7)])]) + &group.settle();
@@ -337,7 +337,7 @@ fn no_learner_is_asked_to_confirm_a_read() {
 }
 
 #[test]
-fn only_a_learner_rests_and_only_at_its_leaders_word() {
+fn only_a_learner_pauses_and_only_if_the_leader_allows_it() {
     let mut group = with_learner();
     learner_takes_an_archive(&mut group);
     let term = group.running(1).driver.standing().term;
@@ -351,7 +351,7 @@ fn only_a_learner_rests_and_only_at_its_leaders_word() {
 }
 
 #[test]
-fn a_leader_allows_rests_while_clients_write_and_the_log_has_room() {
+fn a_leader_allows_pauses_under_load_without_log_pressure() {
     let mut state = State::open(Engine::memory());
     state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
     state.apply(vec![Committed { index: LogIndex(1), term: Term(2), entry: None, membership: false }]).unwrap();

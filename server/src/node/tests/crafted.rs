@@ -59,7 +59,7 @@ fn listens_at(group: &mut Group, to: u64, message: Message) -> bool {
 
 /// Without validation, each of these would panic in raft-rs or the log.
 #[test]
-fn what_would_break_an_assertion_is_refused() {
+fn messages_that_would_panic_raft_are_rejected() {
     let append = |index, log_term, entries| Message {
         index: LogIndex(index),
         log_term: Term(log_term),
@@ -107,7 +107,7 @@ fn what_would_break_an_assertion_is_refused() {
 }
 
 #[test]
-fn a_commit_beyond_the_log_is_not_believed() {
+fn a_commit_index_beyond_the_log_is_ignored() {
     let mut group = Group::led();
     let heartbeat = Message { commit: LogIndex(50), ..message(MessageKind::Heartbeat, 1, 2, 1) };
     assert!(listens(&mut group, heartbeat), "the leader lives");
@@ -115,7 +115,7 @@ fn a_commit_beyond_the_log_is_not_believed() {
 }
 
 #[test]
-fn a_proposal_that_nobody_can_read_is_not_taken() {
+fn an_undecodable_proposal_is_dropped() {
     let mut group = Group::led();
     let garbage = Message {
         entries: vec![LogEntry { index: LogIndex(0), term: Term(0), ..entry(0, 0) }],
@@ -200,7 +200,7 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
 }
 
 #[test]
-fn whatever_comes_in_nothing_panics() {
+fn random_messages_do_not_panic() {
     let (mut listened, mut refused) = (0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

@@ -20,7 +20,7 @@ fn the_first_election_comes_early() {
 
 /// Without PreVote, a member returns from a partition with a higher term and deposes the leader.
 #[test]
-fn without_pre_vote_who_comes_back_disturbs_the_leader() {
+fn without_pre_vote_a_rejoining_member_deposes_the_leader() {
     let term_after = |pre_vote| {
         let mut group = Group::new(3, 1);
         group.elections.pre_vote = pre_vote;

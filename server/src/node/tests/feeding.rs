@@ -49,7 +49,7 @@ fn appends(group: &Group, to: u64) -> Vec<&Message> {
 }
 
 #[test]
-fn old_entries_come_in_pieces_and_two_at_a_time() {
+fn catch_up_keeps_at_most_two_batches_in_flight() {
     let mut group = third_is_behind(9_000);
     group.start(3);
     let (mut pieces, mut largest, mut most) = (0, 0, 0);
@@ -85,7 +85,7 @@ fn old_entries_come_in_pieces_and_two_at_a_time() {
 }
 
 #[test]
-fn pieces_that_were_lost_are_sent_again() {
+fn lost_batches_are_resent() {
     let mut group = third_is_behind(5_000);
     group.start(3);
     let under_way = |group: &Group| appends(group, 3).iter().filter(|message| message.entries.len() > 1).count();
@@ -109,7 +109,7 @@ fn pieces_that_were_lost_are_sent_again() {
 }
 
 #[test]
-fn what_was_read_for_an_earlier_term_is_not_used() {
+fn entries_fetched_for_an_earlier_term_are_discarded() {
     let mut group = third_is_behind(100);
     group.start(3);
     for _ in 0..50 {
@@ -142,7 +142,7 @@ fn what_was_read_for_an_earlier_term_is_not_used() {
 }
 
 #[test]
-fn a_log_that_was_cut_meanwhile_leads_to_an_archive() {
+fn truncation_during_a_fetch_triggers_a_snapshot() {
     let mut group = third_is_behind(3_000);
     group.start(3);
     group.now_ms += 200;
@@ -160,7 +160,7 @@ fn a_log_that_was_cut_meanwhile_leads_to_an_archive() {
 }
 
 #[test]
-fn appends_wait_while_much_is_not_applied() {
+fn appends_wait_while_apply_lags() {
     let mut group = Group::new(3, 2);
     (1..=3).for_each(|id| drop(group.start(id)));
     leads(&mut group, 1);

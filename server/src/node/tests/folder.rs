@@ -1,7 +1,7 @@
 //! Tests that data directories of earlier versions open intact, and those of later versions are rejected.
 //!
 //! `golden/data-folder-1.tar.gz` holds a directory of format 1. Never regenerate it, since existing disks fix its
-//! meaning. For a new format, add a new file with [`make`].
+//! meaning. For a new format, add a new file with [`generate_the_golden_directory_if_missing`].
 
 use std::{path::Path, process::Command};
 
@@ -48,7 +48,7 @@ fn put(key: &str, value: String, lease: i64) -> Kind {
 
 #[test]
 #[ignore = "makes a golden folder, for a new format"]
-fn make() {
+fn generate_the_golden_directory_if_missing() {
     if Path::new(GOLDEN).exists() {
         println!("{GOLDEN} is never made anew");
         return;
@@ -87,7 +87,7 @@ fn unpacked() -> tempfile::TempDir {
 }
 
 #[test]
-fn it_opens_and_holds_what_it_held() {
+fn the_golden_directory_opens_with_its_data() {
     let temp = unpacked();
     let config = NodeConfig {
         mode: Mode::Resume { cluster: None, member: None, on_nothing: "" },
@@ -122,7 +122,7 @@ fn it_opens_and_holds_what_it_held() {
 }
 
 #[test]
-fn what_a_later_version_wrote_is_refused() {
+fn a_directory_from_a_later_version_is_rejected() {
     let temp = unpacked();
     let data = temp.path().join("data");
     let engine = Engine::open(&data.join("kv"), &config(&data).engine).unwrap();

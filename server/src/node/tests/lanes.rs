@@ -38,7 +38,7 @@ fn came_back(transport: &Transport) -> Vec<u64> {
 }
 
 #[test]
-fn proposals_that_were_not_sent_come_back() {
+fn unsent_proposals_are_returned() {
     let transport = Transport::new(LogIndex(0), Roster::default());
     let outbox = transport.outbox(MemberId(2));
     let propose = |number| transport.send(vec![message(MessageKind::Propose, number)]);

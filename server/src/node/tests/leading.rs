@@ -17,7 +17,7 @@ use crate::{
 };
 
 #[test]
-fn the_log_is_kept_for_a_follower_that_was_heard_of() {
+fn the_log_is_kept_for_a_recently_active_follower() {
     let mut group = Group::led();
     group.stop(3);
     group.propose(1, &["d", "e"]);
@@ -27,7 +27,7 @@ fn the_log_is_kept_for_a_follower_that_was_heard_of() {
 }
 
 #[test]
-fn a_heartbeat_says_what_is_committed() {
+fn heartbeats_carry_the_commit_index() {
     let mut group = Group::led();
     group.propose(1, &["d"]);
     while group.running(1).driver.standing().commit < LogIndex(5) {
@@ -42,7 +42,7 @@ fn a_heartbeat_says_what_is_committed() {
 }
 
 #[test]
-fn no_lease_runs_out_before_all_of_earlier_leaders_is_applied() {
+fn lease_expiry_waits_until_earlier_terms_are_applied() {
     let mut group = Group::led();
     group.drive(1, vec![Input::TransferLeader(MemberId(2))]);
     while !group.network.is_empty() {
@@ -56,7 +56,7 @@ fn no_lease_runs_out_before_all_of_earlier_leaders_is_applied() {
 }
 
 #[test]
-fn a_proposal_that_gathers_says_until_when() {
+fn a_batched_proposal_schedules_a_wakeup() {
     let mut group = Group::led();
     group.propose(1, &["d"]);
     let proposal = Proposal { ticket: Ticket(99), data: put("e", Default::default()) };
@@ -67,7 +67,7 @@ fn a_proposal_that_gathers_says_until_when() {
 }
 
 #[test]
-fn one_of_two_may_be_removed_and_not_stopped() {
+fn one_of_two_voters_may_be_removed_but_not_stopped() {
     let voter = |id| MemberProgress {
         id: MemberId(id),
         voter: true,
@@ -82,7 +82,7 @@ fn one_of_two_may_be_removed_and_not_stopped() {
 }
 
 #[test]
-fn versions_are_decided_by_what_each_member_said() {
+fn the_cluster_version_follows_published_capabilities() {
     let decided = |level, downgrade, downgrade_check_ms| {
         let engine = Engine::memory();
         let mut batch = Batch::new(engine.view());
@@ -105,7 +105,7 @@ fn versions_are_decided_by_what_each_member_said() {
 }
 
 #[test]
-fn a_split_vote_behind_a_leader_that_is_gone_costs_no_whole_timeout() {
+fn a_split_vote_after_leader_loss_resolves_early() {
     let mut split = 0;
     for seed in 0..100 {
         let mut group = Group::new(3, seed);

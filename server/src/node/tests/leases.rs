@@ -250,7 +250,7 @@ fn longest_of(group: &Group) -> usize {
 }
 
 #[test]
-fn no_lease_runs_out_early_whoever_leads() {
+fn no_lease_expires_early_across_leader_changes() {
     let (mut answers, mut forwarded, mut expired, mut terms, mut stale) = (0, 0, 0, 0, 0);
     let (mut noted, mut taken_back) = (0, 0);
     for seed in 0..30 {
@@ -274,7 +274,7 @@ fn no_lease_runs_out_early_whoever_leads() {
 
 /// An isolated leader extends the deadline but does not acknowledge the renewal. The next leader does.
 #[test]
-fn a_leader_that_cannot_prove_itself_answers_nobody() {
+fn an_isolated_leader_acknowledges_no_renewal() {
     let mut world = World::new(1);
     let group = &mut world.group;
     group.tick(1, 199);
@@ -305,7 +305,7 @@ fn a_leader_that_cannot_prove_itself_answers_nobody() {
 
 /// Otherwise the next leader would count from the checkpoint, which predates the renewal.
 #[test]
-fn a_renewal_waits_until_what_was_noted_is_taken_back() {
+fn a_renewal_waits_until_the_checkpoint_is_cleared() {
     let mut world = World::new(1);
     world.note(LeaseId(1), Some(900));
     world.group.tick(1, 199);

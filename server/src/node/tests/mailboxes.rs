@@ -108,7 +108,7 @@ fn revision(poll: Poll<Outcome>) -> Option<i64> {
 }
 
 #[test]
-fn what_is_ready_together_is_handed_over_together() {
+fn concurrent_proposals_are_submitted_as_one_batch() {
     let mut world = World::new();
     let mut waiting: Vec<_> = (0..10).map(|_| world.propose(10).unwrap()).collect();
     assert!(waiting.iter_mut().all(|waiting| world.poll(waiting).is_pending()));
@@ -128,7 +128,7 @@ fn what_is_ready_together_is_handed_over_together() {
 }
 
 #[test]
-fn an_answer_that_nobody_waits_for_is_dropped() {
+fn a_response_without_a_waiter_is_dropped() {
     let mut world = World::new();
     let waiting = world.propose(10).unwrap();
     world.carry();
@@ -152,7 +152,7 @@ fn an_answer_that_nobody_waits_for_is_dropped() {
 }
 
 #[test]
-fn who_waits_too_long_is_told_and_its_slot_is_free() {
+fn a_timed_out_request_fails_and_frees_its_slot() {
     let mut world = World::new();
     let mut waiting = world.propose(10).unwrap();
     let mut read = world.mailbox.read(100).unwrap();
@@ -175,7 +175,7 @@ fn who_waits_too_long_is_told_and_its_slot_is_free() {
 }
 
 #[test]
-fn too_many_or_too_large_is_refused() {
+fn in_flight_count_and_size_are_limited() {
     let mut world = World::new();
     let waiting: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| world.propose(1).unwrap()).collect();
     assert!(matches!(world.propose(1), Err(Error::RequestTooManyRequests)));
@@ -192,7 +192,7 @@ fn too_many_or_too_large_is_refused() {
 }
 
 #[test]
-fn a_closed_queue_fails_who_waits() {
+fn closing_the_queue_fails_waiters() {
     let mut world = World::new();
     let mut waiting = world.propose(1).unwrap();
     assert!(world.poll(&mut waiting).is_pending());

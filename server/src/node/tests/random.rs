@@ -167,7 +167,7 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
 }
 
 #[test]
-fn members_apply_the_same_whatever_happens() {
+fn members_apply_the_same_entries_under_random_faults() {
     let (mut entries, mut terms, mut reads, mut forwarded) = (0, 0, 0, 0);
     for seed in 0..40 {
         let members = [1, 3, 3, 5][(seed % 4) as usize];
@@ -183,6 +183,6 @@ fn members_apply_the_same_whatever_happens() {
 }
 
 #[test]
-fn a_seed_decides_a_run() {
+fn the_same_seed_gives_the_same_run() {
     assert_eq!(run(3, 77, 2_000), run(3, 77, 2_000));
 }

@@ -38,7 +38,7 @@ fn commit(log: &Recovered, applied: u64) -> Result<u64, Mismatch> {
 }
 
 #[test]
-fn a_state_that_is_whole_outlives_its_log() {
+fn intact_state_survives_the_loss_of_its_log() {
     let mut state = State::open(Engine::memory());
     state.bootstrap(&[], vec![8, 1]);
     let left =
@@ -69,12 +69,12 @@ fn an_entry_that_was_being_applied_is_committed() {
 }
 
 #[test]
-fn a_log_that_was_cut_at_the_applied_index_is_enough() {
+fn a_log_truncated_at_the_applied_index_is_enough() {
     assert_eq!(commit(&log(6, 9, 7), 5), Ok(7));
 }
 
 #[test]
-fn what_does_not_belong_together_is_refused() {
+fn mismatched_log_and_state_are_rejected() {
     assert_eq!(commit(&log(1, 4, 4), 5), Err(Mismatch::LogShort { last: LogIndex(4), applied: LogIndex(5) }));
     assert_eq!(commit(&log(7, 9, 9), 5), Err(Mismatch::Hole { first: LogIndex(7), applied: LogIndex(5) }));
     let terms = fit(&log(1, 9, 9), |_| Some(Term(2)), state(5)).map(|_| ());
@@ -82,7 +82,7 @@ fn what_does_not_belong_together_is_refused() {
 }
 
 #[test]
-fn only_a_member_that_promised_nothing_begins_from_nothing() {
+fn only_a_member_without_raft_state_may_bootstrap() {
     let empty = || StateFacts { applied: (LogIndex(0), Term(0)), unfinished: None, conf_state: Vec::new() };
     assert_eq!(may_bootstrap(false, &log(1, 0, 0), &empty()), Ok(true));
     assert_eq!(may_bootstrap(false, &log(1, 9, 9), &state(5)), Ok(false));

@@ -30,7 +30,7 @@ fn ask(group: &mut Group, to: u64, term: u64, question: u64, applied: u64) -> (R
 }
 
 #[test]
-fn the_end_of_the_log_is_named_once_the_leader_has_proven_itself() {
+fn the_target_is_sent_after_leadership_is_confirmed() {
     let mut group = group();
     assert_eq!(ask(&mut group, 2, 1, 7, 0), (RecoverState::Follows, 1, 0));
     // No follower can confirm the leader.
@@ -55,7 +55,7 @@ fn the_end_of_the_log_is_named_once_the_leader_has_proven_itself() {
 }
 
 #[test]
-fn who_knows_of_a_later_term_gets_a_leader_of_a_later_term() {
+fn a_recovering_member_with_a_later_term_forces_an_election() {
     let mut group = group();
     assert_eq!(ask(&mut group, 2, 9, 7, 0), (RecoverState::Follows, 1, 0), "only a leader minds");
     assert_eq!(ask(&mut group, 1, 9, 7, 0), (RecoverState::Follows, 9, 0));
@@ -71,7 +71,7 @@ fn who_knows_of_a_later_term_gets_a_leader_of_a_later_term() {
 }
 
 #[test]
-fn who_recovers_is_not_asked_to_lead() {
+fn leadership_is_not_transferred_to_a_recovering_member() {
     let mut group = group();
     group.stop(2);
     group.wait(3_000);

@@ -39,7 +39,7 @@ fn serve(raft: &Queue<Event>, mailbox: &Mailbox) {
 }
 
 #[test]
-fn each_handler_is_answered() {
+fn every_handler_gets_a_response() {
     let run = || {
         let in_flight = Arc::new(InFlight::new(MAX_IN_FLIGHT));
         let mailbox = Arc::new(Mailbox::new(0, Arc::clone(&in_flight)));
@@ -81,7 +81,7 @@ impl Step<u8> for Done {
 }
 
 #[test]
-fn whoever_stands_in_all_is_done_once_and_in_order() {
+fn items_run_once_and_in_order_on_any_thread() {
     static STOOD_IN: AtomicBool = AtomicBool::new(false);
     let run = || {
         let (queue, done) = (Arc::new(Queue::new()), Arc::new(Done::default()));

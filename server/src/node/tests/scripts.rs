@@ -189,12 +189,12 @@ fn run(name: &str) {
 }
 
 #[test]
-fn gone() {
+fn followers_detect_a_dead_leader() {
     run("gone");
 }
 
 #[test]
-fn sole_voter() {
+fn a_sole_voter_commits_alone() {
     run("sole_voter");
 }
 
@@ -204,41 +204,41 @@ fn sole_voter_leads_again() {
 }
 
 #[test]
-fn restart() {
+fn a_member_resumes_after_restart() {
     run("restart");
 }
 
 #[test]
-fn three_voters() {
+fn three_voters_elect_and_replicate() {
     run("three_voters");
 }
 
 #[test]
-fn forwarding() {
+fn followers_forward_proposals() {
     run("forwarding");
 }
 
 #[test]
-fn leadership() {
+fn leadership_can_be_transferred() {
     run("leadership");
 }
 
 #[test]
-fn lost_tail() {
+fn a_lost_log_tail_is_handled() {
     run("lost_tail");
 }
 
 #[test]
-fn reads() {
+fn the_leader_confirms_reads() {
     run("reads");
 }
 
 #[test]
-fn members_come_and_go() {
+fn members_are_added_and_removed() {
     run("membership");
 }
 
 #[test]
-fn one_stays() {
+fn the_last_voter_stays() {
     run("one_stays");
 }

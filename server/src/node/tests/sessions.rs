@@ -49,7 +49,7 @@ impl Leader {
 
 /// Seed 1798282467684 of the simulator.
 #[test]
-fn a_stream_that_came_before_the_grant_is_known() {
+fn a_stream_opened_before_the_grant_is_tracked() {
     for before_the_answer in [false, true] {
         let leader = Leader::new();
         leader.takes(Ticket(1), LeaseWish::Renew { stream: 2 });
@@ -67,7 +67,7 @@ fn a_stream_that_came_before_the_grant_is_known() {
 }
 
 #[test]
-fn an_earlier_leaders_grant_may_be_relied_on() {
+fn an_earlier_leaders_grant_keeps_its_full_ttl() {
     for (term, left_ms) in [(Term(1), TTL_MS), (OWN, GRACE_MS as i64)] {
         let leader = Leader::new();
         leader.applies_grant_of(term);

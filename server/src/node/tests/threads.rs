@@ -126,7 +126,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn what_was_answered_is_on_disk() {
+fn acknowledged_writes_are_durable() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());
     let puts = async |handle: Handle, keys: std::ops::Range<u32>| {
@@ -197,7 +197,7 @@ fn a_member_that_is_not_in_the_initial_cluster_is_refused() {
 }
 
 #[test]
-fn a_mode_that_goes_on_refuses_what_is_not_there() {
+fn resume_rejects_a_missing_or_different_member() {
     let dir = tempfile::tempdir().unwrap();
     let resume = |cluster, member| NodeConfig {
         mode: Mode::Resume { cluster, member, on_nothing: "restore it" },
@@ -234,7 +234,7 @@ fn a_mode_that_goes_on_refuses_what_is_not_there() {
 
 /// A restart may use a different token, for example after the operator has lost the first Pod.
 #[test]
-fn a_founder_that_is_alone_keeps_its_ids() {
+fn a_sole_initial_member_keeps_its_ids() {
     let dir = tempfile::tempdir().unwrap();
     let begun = Node::prepare(config(dir.path())).unwrap().identity().clone();
     let again = Node::start(NodeConfig { token: "another".to_owned(), ..config(dir.path()) }).unwrap();
@@ -248,7 +248,7 @@ fn a_founder_that_is_alone_keeps_its_ids() {
 }
 
 #[test]
-fn leases_run_out_by_the_leaders_clock() {
+fn leases_expire_by_the_leaders_clock() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());
     on_runtime(&node, async |handle: Handle| {
@@ -273,7 +273,7 @@ fn leases_run_out_by_the_leaders_clock() {
 }
 
 #[test]
-fn a_watcher_is_told_and_history_goes() {
+fn watchers_get_events_and_compaction_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());
     on_runtime(&node, async |handle: Handle| {
@@ -331,7 +331,7 @@ fn a_request_that_is_too_large_is_refused() {
 }
 
 #[test]
-fn a_stopped_member_refuses() {
+fn a_stopped_member_rejects_proposals() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

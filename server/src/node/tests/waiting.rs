@@ -55,7 +55,7 @@ fn a_read_waits_until_its_index_is_applied() {
 }
 
 #[test]
-fn other_threads_learn_what_waits_in_the_log() {
+fn apply_lag_and_the_retention_index_are_published() {
     let shared = shared();
     shared.publish_standing(Standing { commit: LogIndex(4), ..Standing::default() }, None);
     assert_eq!(shared.apply_trails_by(), 4);
@@ -66,7 +66,7 @@ fn other_threads_learn_what_waits_in_the_log() {
 }
 
 #[test]
-fn a_token_of_an_earlier_life_does_not_begin_anew_when_the_log_is_applied() {
+fn replay_does_not_revive_tokens_from_an_earlier_boot() {
     let shared = shared();
     let known = [5, 6].map(|number| {
         let (hash, index) = ([number; _], LogIndex(number.into()));
@@ -77,7 +77,7 @@ fn a_token_of_an_earlier_life_does_not_begin_anew_when_the_log_is_applied() {
 }
 
 #[test]
-fn a_read_that_no_leader_confirms_lapses() {
+fn an_unconfirmed_read_times_out() {
     let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
     reads.add(0, vec![Ticket(1)]);
     reads.add(1, vec![Ticket(2)]);
@@ -88,7 +88,7 @@ fn a_read_that_no_leader_confirms_lapses() {
 }
 
 #[test]
-fn a_change_is_not_made_when_its_client_has_given_up() {
+fn an_expired_membership_change_is_not_proposed() {
     let (mut changes, mut rejected) = (Changes::new(7_000), Vec::new());
     for number in 0..65 {
         changes.add(number, Proposal { ticket: Ticket(number), data: Bytes::new() }, &mut rejected);
@@ -98,7 +98,7 @@ fn a_change_is_not_made_when_its_client_has_given_up() {
 }
 
 #[test]
-fn appends_that_were_taken_make_room_for_others() {
+fn draining_appends_frees_backlog_capacity() {
     let entry = LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: vec![0; 4 << 20].into() };
     let append =
         Message { entries: vec![entry], ..Message::new(MessageKind::Append, MemberId(1), MemberId(2), Term(1)) };
@@ -110,7 +110,7 @@ fn appends_that_were_taken_make_room_for_others() {
 }
 
 #[test]
-fn a_crowd_of_senders_is_not_remembered() {
+fn tracked_followers_are_bounded() {
     let mut followers = Followers::default();
     let all = || (1..=100).map(|id| (MemberId(id), LogIndex(id)));
     all().for_each(|(member, _)| followers.heard(member, 0));
@@ -120,7 +120,7 @@ fn a_crowd_of_senders_is_not_remembered() {
 }
 
 #[test]
-fn what_is_offered_at_once_wakes_who_sleeps() {
+fn offering_a_batch_wakes_the_consumer() {
     let (there, back) = (Arc::new(Queue::new()), Arc::new(Queue::new()));
     let echo = thread::spawn({
         let (there, back, mut items) = (Arc::clone(&there), Arc::clone(&back), Vec::new());
@@ -142,7 +142,7 @@ fn what_is_offered_at_once_wakes_who_sleeps() {
 
 /// The response may predate a read that was added later.
 #[test]
-fn a_late_answer_confirms_no_later_round() {
+fn a_late_response_confirms_no_later_round() {
     let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
     reads.add(0, vec![Ticket(1)]);
     let first = Bytes::from(reads.begin(0, false, &mut lapsed).unwrap());

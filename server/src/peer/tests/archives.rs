@@ -133,7 +133,7 @@ fn until(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_member_behind_a_cut_log_gets_the_state() {
+fn a_member_behind_the_truncated_log_gets_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let addresses: Vec<_> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();

@@ -189,7 +189,7 @@ fn join(pieces: Vec<Message>) -> Vec<Message> {
 }
 
 #[test]
-fn messages_arrive_as_they_were_sent() {
+fn messages_round_trip() {
     let mut cut = 0;
     for seed in 0..40 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -234,7 +234,7 @@ fn a_flipped_bit_ends_the_connection() {
 }
 
 #[test]
-fn no_bytes_make_a_reader_panic() {
+fn random_bytes_do_not_panic_the_reader() {
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     let mut decoded = 0;
     for seed in 0..3_000 {
@@ -279,7 +279,7 @@ fn lengths_are_bounded() {
 }
 
 #[test]
-fn nobody_speaks_for_others() {
+fn a_mismatched_sender_or_recipient_is_rejected() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     for kind in KINDS {
         let message = Message { kind, from: MemberId(2), to: MemberId(1), ..message(&mut rng) };
@@ -291,7 +291,7 @@ fn nobody_speaks_for_others() {
 
 /// A frame that would expand a hundredfold is rejected, but the smallest valid entries are accepted.
 #[test]
-fn frames_do_not_grow_in_memory() {
+fn frames_that_expand_excessively_are_rejected() {
     let framed = |payload: &[u8]| {
         let head =
             [u32::try_from(payload.len()).unwrap().to_le_bytes(), crc32c::crc32c(payload).to_le_bytes()].concat();
@@ -323,7 +323,7 @@ fn frames_do_not_grow_in_memory() {
 
 /// Retaining a small frame, as the log does with entries, must not retain the read buffer.
 #[test]
-fn a_small_frame_holds_only_itself() {
+fn a_small_frame_does_not_retain_the_read_buffer() {
     let mut out = BytesMut::new();
     for number in 0..100 {
         wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));

@@ -27,7 +27,7 @@ const OTHER: Greeting = Greeting {
 };
 
 #[test]
-fn every_mismatch() {
+fn each_handshake_mismatch_has_its_own_rejection() {
     const IS: Belongs = Belongs::Now;
     const NOT: Belongs = Belongs::Unknown;
     let refusal = |other: Greeting, belongs, known| judge(&ME, &other, belongs, known).err();
@@ -68,7 +68,7 @@ fn every_mismatch() {
 }
 
 #[test]
-fn both_ends_say_the_same_of_themselves() {
+fn hello_and_reply_round_trip() {
     for purpose in [Purpose::Control, Purpose::Append, Purpose::Archive] {
         let (greeting, read) = read_hello(&hello(&ME, MemberId(2), purpose, LogIndex(7), Vec::new()));
         assert_eq!(read, Some(purpose));
@@ -86,7 +86,7 @@ fn both_ends_say_the_same_of_themselves() {
 
 /// Unknown values from a later version never count as acceptance.
 #[test]
-fn unknown_numbers_are_refusals() {
+fn unknown_enum_values_count_as_rejections() {
     let answer = pb::HelloReply { refusal: 99, ..reply(&ME, LogIndex(0), Ok(()), None) };
     assert_eq!(read_reply(&answer, MemberId(2)).1, Some(Refusal::Malformed));
     let odd = pb::Hello { purpose: 99, ..hello(&ME, MemberId(2), Purpose::Control, LogIndex(0), Vec::new()) };
@@ -101,7 +101,7 @@ fn gate(dir: &std::path::Path) -> Gate<RealIo> {
 }
 
 #[test]
-fn remembered_before_let_in() {
+fn an_incarnation_is_persisted_before_admission() {
     let temp = tempfile::tempdir().unwrap();
     assert_eq!(gate(temp.path()).admit(&OTHER, false).unwrap().member(), MemberId(2));
     // Simulate a restart after a crash.
@@ -117,7 +117,7 @@ fn remembered_before_let_in() {
 }
 
 #[test]
-fn who_was_removed_stays_out_after_a_restart() {
+fn a_removed_member_is_rejected_after_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let removed = Greeting { member: MemberId(8), incarnation: 0x88, ..OTHER };
     let answer = gate(temp.path()).admit(&removed, true);
@@ -126,7 +126,7 @@ fn who_was_removed_stays_out_after_a_restart() {
 
 /// Voters may learn of a removal later than a learner, and may still need the removed member's vote.
 #[test]
-fn a_learner_sends_nobody_away() {
+fn a_learner_does_not_report_removals() {
     let temp = tempfile::tempdir().unwrap();
     let gate = gate(temp.path());
     let removed = Greeting { member: MemberId(8), incarnation: 0x88, ..OTHER };
@@ -135,7 +135,7 @@ fn a_learner_sends_nobody_away() {
 }
 
 #[test]
-fn nobody_is_let_in_when_the_disk_fails() {
+fn no_peer_is_admitted_when_the_disk_fails() {
     let temp = tempfile::tempdir().unwrap();
     let gate = gate(temp.path());
     temp.close().unwrap();
@@ -143,7 +143,7 @@ fn nobody_is_let_in_when_the_disk_fails() {
 }
 
 #[test]
-fn a_first_start_asks_everybody() {
+fn a_first_start_waits_for_peer_handshakes() {
     let (a, b) = (MemberId(2), MemberId(3));
     let mut greetings = Greetings::new([a, b].into());
     greetings.accepted(a);
@@ -162,7 +162,7 @@ fn a_first_start_asks_everybody() {
 
 /// A member missing from the table is admitted if it advertises an address, unless it was removed.
 #[test]
-fn a_member_that_is_new_here() {
+fn an_unknown_member_needs_an_address_to_be_admitted() {
     let temp = tempfile::tempdir().unwrap();
     let gate = gate(temp.path());
     let new = Greeting { member: MemberId(9), incarnation: 0x99, ..OTHER };

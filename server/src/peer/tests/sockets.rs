@@ -122,7 +122,7 @@ fn message(kind: MessageKind, from: u64, to: u64, index: u64, entries: &[usize])
 }
 
 #[test]
-fn two_members() {
+fn two_members_connect_and_exchange_messages() {
     let (a, b) = (listener(), listener());
     let (at_a, at_b) = (a.1, b.1);
     let mut a = Room::start(1, a, &[(2, at_b)]);
@@ -176,7 +176,7 @@ fn two_members() {
 }
 
 #[test]
-fn an_archive_has_its_own_way() {
+fn snapshots_use_a_separate_connection() {
     let (a, b) = (listener(), listener());
     let (at_a, at_b) = (a.1, b.1);
     let a = Room::start(1, a, &[(2, at_b)]);
@@ -283,7 +283,7 @@ fn accept_by_hand(listener: &TcpListener) -> (ByHand, pb::Hello) {
 }
 
 #[test]
-fn silence_ends_a_connection() {
+fn an_unresponsive_connection_is_closed() {
     let (by_hand, at_hand) = listener();
     let mut room = Room::start(1, listener(), &[(2, at_hand)]);
     // Both lanes get a reply, then nothing more although their connections stay open.
@@ -328,7 +328,7 @@ fn a_new_connection_ends_the_old_one() {
 }
 
 #[test]
-fn what_does_not_belong_ends_a_connection() {
+fn unexpected_frames_close_the_connection() {
     let mut room = Room::start(1, listener(), &[(2, listener().1)]);
     let heartbeat = |from, to| crate::peer::message_out(message(MessageKind::Heartbeat, from, to, 1, &[]));
     let messages = |messages| frame::Kind::Messages(pb::Messages { messages });

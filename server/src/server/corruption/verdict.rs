@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_right() {
+    fn the_majority_hash_identifies_corrupt_members() {
         assert_eq!(judged(7, &[Some(7), Some(7)]), Verdict::Same);
         assert_eq!(judged(7, &[]), Verdict::Same);
         assert_eq!(judged(7, &[Some(7), None]), Verdict::Partly);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn other_histories_say_nothing() {
+    fn hashes_with_another_compaction_revision_are_ignored() {
         let other = Some(Sample { hash: 8, compacted: Revision(4) });
         assert_eq!(judge((MemberId(1), sample(7)), &[(MemberId(2), other)]), Verdict::TooFew);
     }

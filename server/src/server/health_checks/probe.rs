@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_can_be_asked_for() {
+    fn probe_definitions_are_validated() {
         let probe = |json: &str| Probe::parse(json.as_bytes());
         let usual = Probe { way: Way::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
         assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(usual.clone()));

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates() {
+    fn timestamps_handle_leap_years() {
         let day = |days| civil(days);
         assert_eq!(day(0), (1970, 1, 1));
         assert_eq!(day(59), (1970, 3, 1));
@@ -206,13 +206,13 @@ mod tests {
     }
 
     #[test]
-    fn callers() {
+    fn caller_paths_are_shortened() {
         assert_eq!(caller(Some("server/src/node/drive.rs"), Some(7)), "node/drive.rs:7");
         assert_eq!(caller(Some("drive.rs"), None), "drive.rs:0");
     }
 
     #[test]
-    fn lines() {
+    fn lines_render_as_json_and_console_text() {
         let line = || Line {
             level: "info",
             time: "T".to_owned(),

@@ -170,7 +170,7 @@ mod tests {
 
     /// After two rotations, only the newer old file is kept and compressed. Unrelated files are untouched.
     #[test]
-    fn a_large_file_is_set_aside() {
+    fn a_full_file_is_rotated() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("etcd.log");
         fs::write(folder.path().join("etcd-notes.log"), "mine").expect("written");

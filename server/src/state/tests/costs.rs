@@ -33,27 +33,27 @@ fn assert_linear(prepare: impl Fn(&mut World, usize) -> String) {
 }
 
 #[test]
-fn keys_per_delete() {
+fn delete_is_linear_in_keys() {
     assert_linear(|_, _| "del k..l prev".into());
 }
 
 #[test]
-fn keys_per_lease() {
+fn revoke_is_linear_in_keys() {
     assert_linear(|_, _| "revoke 1".into());
 }
 
 #[test]
-fn puts_and_ranges_per_txn() {
+fn txn_is_linear_in_puts_and_ranges() {
     assert_linear(|_, size| format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} w prev ; get k..l"))));
 }
 
 #[test]
-fn overlapping_compares_per_txn() {
+fn txn_is_linear_in_overlapping_compares() {
     assert_linear(|_, size| format!("txn if {} then del x", repeat(size, " & ", |n| format!("k{n:04}..l.value!={n}"))));
 }
 
 #[test]
-fn overlapping_deletes_per_txn() {
+fn txn_is_linear_in_overlapping_deletes() {
     assert_linear(|_, size| {
         let growing = |n| format!("del k{:04}..k{:04}", size / 2 - n - 1, size / 2 + n + 1);
         format!("txn then {}", repeat(size / 2, " ; ", growing))
@@ -61,7 +61,7 @@ fn overlapping_deletes_per_txn() {
 }
 
 #[test]
-fn users_per_role() {
+fn role_delete_is_linear_in_users() {
     assert_linear(|world, size| {
         world.run("role_add team");
         for n in 0..size {
@@ -73,7 +73,7 @@ fn users_per_role() {
 }
 
 #[test]
-fn permissions_per_user_and_leased_puts_per_txn() {
+fn txn_is_linear_in_permissions_and_leased_puts() {
     assert_linear(|world, size| {
         for line in ["user_add root", "user_grant root root", "user_add ann", "role_add team", "user_grant ann team"] {
             world.run(line);

@@ -31,7 +31,7 @@ fn nested(success: Vec<pb::RequestOp>, failure: Vec<pb::RequestOp>) -> pb::Reque
 }
 
 #[test]
-fn single_requests() {
+fn single_requests_are_validated() {
     let put = |key: &'static str, value: &'static str, lease, ignore_value, ignore_lease| {
         let (key, value) = (key.into(), value.into());
         check_put(&pb::PutRequest { key, value, lease, ignore_value, ignore_lease, ..Default::default() })
@@ -46,7 +46,7 @@ fn single_requests() {
 }
 
 #[test]
-fn options_of_a_range() {
+fn range_options_are_validated() {
     let range = |sort_order, sort_target, min_mod_revision| pb::RangeRequest {
         key: "k".into(),
         sort_order,
@@ -75,7 +75,7 @@ fn options_of_a_range() {
 
 /// Operation counts and empty keys are checked across the entire tree before duplicates.
 #[test]
-fn order_of_mistakes_in_a_txn() {
+fn txn_errors_follow_etcd_precedence() {
     let many = |n| (0..n).map(|_| get("k")).collect::<Vec<_>>();
     assert_eq!(check_txn(&txn(many(128), many(128)), 128), Ok(()));
     assert_eq!(check_txn(&txn(many(129), vec![put("")]), 128), Err(Error::TooManyOps));
@@ -90,7 +90,7 @@ fn op_none() -> pb::RequestOp {
 }
 
 #[test]
-fn a_nested_txn_gets_what_is_left() {
+fn a_nested_txn_gets_the_remaining_operation_budget() {
     let inner = |n| nested((0..n).map(|_| get("k")).collect(), vec![]);
     assert_eq!(check_txn(&txn(vec![inner(2), get("k")], vec![]), 4), Ok(()));
     assert_eq!(check_txn(&txn(vec![inner(3), get("k")], vec![]), 4), Err(Error::TooManyOps));
@@ -102,7 +102,7 @@ fn a_nested_txn_gets_what_is_left() {
 
 /// By etcd's rule alone, three levels of 42 operations would be 74,088 in one transaction.
 #[test]
-fn nested_txns_do_not_multiply() {
+fn total_nested_operations_are_limited() {
     let many = |n: usize, op: pb::RequestOp| vec![op; n];
     let bomb = (0..2).fold(get("k"), |op, _| nested(many(42, op), Vec::new()));
     let bomb = txn(many(42, bomb), Vec::new());
@@ -119,7 +119,7 @@ fn nested_txns_do_not_multiply() {
 
 /// Each case was verified against etcd 3.7.1.
 #[test]
-fn keys_written_twice() {
+fn duplicate_key_detection_matches_etcd() {
     let duplicate = Err(Error::DuplicateKey);
     for (name, success, expected) in [
         ("two puts", vec![put("a"), put("a")], duplicate),

@@ -92,7 +92,7 @@ fn check(mut state: State, source: &Source) {
 }
 
 #[test]
-fn a_crash_between_any_two_steps_leaves_the_old_or_the_new() {
+fn a_crash_at_any_step_leaves_the_old_or_the_new_state() {
     let source = source();
     let pieces = pieces(&source.dump);
     assert!(pieces.len() > 10 && source.point.index == LogIndex(160));
@@ -125,7 +125,7 @@ fn a_crash_between_any_two_steps_leaves_the_old_or_the_new() {
 }
 
 #[test]
-fn rocksdb_ends_the_same() {
+fn install_on_rocksdb_survives_interruption() {
     let source = source();
     let pieces = pieces(&source.dump);
     let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 };
@@ -149,7 +149,7 @@ fn rocksdb_ends_the_same() {
 
 /// The snapshot includes all of an entry that was only partially written here.
 #[test]
-fn what_was_half_applied_is_forgotten() {
+fn install_discards_a_partly_applied_entry() {
     let source = source();
     let mut world = member(Engine::memory(), 60);
     let mut batch = crate::engine::Batch::new(world.engine.view());
@@ -171,7 +171,7 @@ fn what_was_half_applied_is_forgotten() {
 
 /// Otherwise this member would accept commands that the others reject.
 #[test]
-fn authentication_comes_with_the_state() {
+fn install_updates_authentication_state() {
     let mut guarded = World::new(small());
     for line in ["user_add root", "user_grant root root", "auth_on"] {
         assert_eq!(guarded.apply(language::command(line).expect("a command")).reply, Ok(Reply::Done));
@@ -186,14 +186,14 @@ fn authentication_comes_with_the_state() {
 
 #[test]
 #[should_panic(expected = "only exchanged for a later one")]
-fn nothing_applied_is_taken_back() {
+fn install_cannot_undo_applied_entries() {
     let mut world = member(Engine::memory(), 60);
     world.state.install_begin(LogIndex(60), Term(2));
 }
 
 #[test]
 #[should_panic(expected = "nothing is applied while another state is on its way")]
-fn nothing_is_applied_while_another_state_comes() {
+fn apply_is_forbidden_during_install() {
     let mut world = member(Engine::memory(), 60);
     let put = world.committed(language::command("put a 1").expect("a command"), "", Term(2));
     world.state.install_begin(LogIndex(160), Term(2));

@@ -74,7 +74,7 @@ const WIDE: [&str; 7] = [
 ];
 
 #[test]
-fn a_crash_between_any_two_pieces_changes_nothing() {
+fn a_crash_between_batches_does_not_change_the_result() {
     let mut crashes = 0;
     for line in WIDE {
         let mut whole = prepared();
@@ -131,7 +131,7 @@ fn check_effects(again: &[Applied], applied: &[Applied], half: bool) {
 
 /// A retry of a multi-batch request gets the same response, with or without crashes.
 #[test]
-fn what_was_done_in_pieces_is_told_again() {
+fn a_retried_multi_batch_request_gets_the_same_response() {
     for line in WIDE {
         let told = |writes: u32| {
             let mut world = prepared();
@@ -157,7 +157,7 @@ fn what_was_done_in_pieces_is_told_again() {
 /// The same entries, in calls of any size and batches of any size, with and without crashes of the engine, give the same
 /// bytes.
 #[test]
-fn determinism() {
+fn state_is_independent_of_batching_and_crashes() {
     let (mut lost, mut resumed) = (0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -202,7 +202,7 @@ fn determinism() {
 }
 
 #[test]
-fn wide_events_are_not_held() {
+fn oversized_event_sets_are_not_buffered() {
     let mut world = prepared();
     let narrow = Limits { events_bytes: 1 << 20, ..Limits::default() };
     let delete = entry(&mut world, "del wide..widf", "");
@@ -217,7 +217,7 @@ fn wide_events_are_not_held() {
 
 /// The store is byte-identical with and without watchers.
 #[test]
-fn what_nobody_watches_is_not_gathered() {
+fn events_are_not_collected_without_watchers() {
     let (mut watched, mut unwatched) = (prepared(), prepared());
     unwatched.state.set_watched(false);
     for (line, changes) in [("put a 1", 1), ("put a 2", 1), ("del a", 1), ("del a", 0), ("put b 1", 1)] {
@@ -233,7 +233,7 @@ fn what_nobody_watches_is_not_gathered() {
 
 /// Readers see the previous state while an entry is partially written.
 #[test]
-fn readers_keep_the_view_before() {
+fn readers_never_see_a_partly_written_entry() {
     let mut world = prepared();
     let before = world.view();
     let published = world.state.published();
@@ -245,7 +245,7 @@ fn readers_keep_the_view_before() {
 }
 
 #[test]
-fn what_was_applied_is_skipped_and_a_hole_stops() {
+fn applied_entries_are_skipped_and_a_gap_stops_apply() {
     let mut world = prepared();
     let (first, second) = (entry(&mut world, "put a 1", ""), entry(&mut world, "put b 1", ""));
     let third = entry(&mut world, "put c 1", "");
@@ -259,7 +259,7 @@ fn what_was_applied_is_skipped_and_a_hole_stops() {
 }
 
 #[test]
-fn what_we_do_not_understand_stops_us() {
+fn an_unknown_level_or_command_stops_apply() {
     let mut world = prepared();
     let before = dump(&world.view().view);
     let mut above = entry(&mut world, "put a 1", "");
@@ -275,7 +275,7 @@ fn what_we_do_not_understand_stops_us() {
 }
 
 #[test]
-fn what_a_crash_would_leave() {
+fn the_persisted_position_follows_flushes() {
     let mut world = World::new(Limits::default());
     assert_eq!(State::persisted(&world.engine), (LogIndex(0), Revision::NEVER));
     world.state.bootstrap(&[], b"conf".to_vec());

@@ -34,7 +34,7 @@ fn command(rng: &mut ChaCha8Rng) -> Kind {
 }
 
 #[test]
-fn what_is_used_is_what_a_walk_finds() {
+fn quota_usage_matches_a_full_scan() {
     let (mut refused, mut counted) = (0, 0);
     for seed in 0..200 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

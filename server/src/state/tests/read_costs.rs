@@ -42,7 +42,7 @@ fn range(world: &World, request: &pb::RangeRequest) -> pb::RangeResponse {
 }
 
 #[test]
-fn keys_per_plain_sorted_or_filtered_range() {
+fn plain_sorted_and_filtered_ranges_are_linear_in_keys() {
     let sorted = pb::RangeRequest { sort_order: 2, ..list() };
     for request in [list(), sorted, pb::RangeRequest { min_mod_revision: 1, ..list() }] {
         assert_linear(|world, _, _| range(world, &request).kvs.len());
@@ -53,7 +53,7 @@ fn keys_per_plain_sorted_or_filtered_range() {
 }
 
 #[test]
-fn chunks_per_streamed_range() {
+fn a_streamed_range_is_linear_in_chunks() {
     assert_linear(|world, _, revision| {
         let (view, mut keys) = (world.view(), 0_usize);
         let mut rest = Query { revision, limit: 5, ..Query::all(all_keys()) };
@@ -66,7 +66,7 @@ fn chunks_per_streamed_range() {
 }
 
 #[test]
-fn compares_and_gets_per_read_only_txn() {
+fn a_read_only_txn_is_linear_in_compares_and_gets() {
     assert_linear(|world, size, _| {
         let compares: Vec<String> = (0..size).map(|n| format!("k{n:05}..l.value!={n}")).collect();
         let gets: Vec<String> = (0..size).map(|n| format!("get k{n:05}")).collect();
@@ -77,7 +77,7 @@ fn compares_and_gets_per_read_only_txn() {
 }
 
 #[test]
-fn keys_per_lease() {
+fn listing_lease_keys_is_linear() {
     assert_linear(|world, _, _| {
         let (view, mut from, mut count) = (world.view(), Vec::<u8>::new(), 0_usize);
         loop {
@@ -90,7 +90,7 @@ fn keys_per_lease() {
 }
 
 #[test]
-fn revisions_per_watch_catch_up() {
+fn watch_catch_up_is_linear_in_revisions() {
     assert_linear(|world, _, past| {
         let (view, mut from, mut count) = (world.view(), Revision(2), 0_usize);
         while from <= past {

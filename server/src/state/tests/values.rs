@@ -28,7 +28,7 @@ fn settled() -> Settled {
 }
 
 #[test]
-fn applied_index_and_all_that_goes_with_it() {
+fn applied_state_encoding_is_stable() {
     let bytes = settled().encode();
     assert_eq!(&bytes[..], b"\x01\xac\x02\x02\x07\x05\x01\x03conf");
     assert_eq!(Settled::decode(&bytes), Some(settled()));
@@ -45,7 +45,7 @@ fn outcome() -> Outcome {
 }
 
 #[test]
-fn resume_mark() {
+fn resume_point_encoding_is_stable() {
     let mark = Mark { index: LogIndex(301), revision: Revision(8), sub: Sub(5), op: 3, outcome: outcome() };
     let bytes = mark.encode();
     assert_eq!(&bytes[..], b"\x01\xad\x02\x08\x05\x03\x02\x01\x00\x02\x00\xc8\x01");
@@ -70,7 +70,7 @@ fn remembered(result: Result<Told, Error>) -> Remembered {
 }
 
 #[test]
-fn remembered_request() {
+fn remembered_request_encoding_is_stable() {
     for (result, golden) in [
         (Ok(Told::Whole(outcome())), b"\x01\x09\x03\x80\x01\x00\x02\x01\x00\x02\x00\xc8\x01".as_slice()),
         (Ok(Told::Long(true)), b"\x01\x09\x03\x80\x01\x02\x01"),
@@ -85,7 +85,7 @@ fn remembered_request() {
 
 /// An outcome over a few kilobytes records only its outermost branch.
 #[test]
-fn a_long_outcome_is_cut_short() {
+fn a_long_outcome_is_truncated() {
     let long = Outcome { path: vec![true; 5_000], deleted: Vec::new() };
     let bytes = remembered(Ok(Told::Whole(long))).encode();
     assert!(bytes.len() < 16);
@@ -94,7 +94,7 @@ fn a_long_outcome_is_cut_short() {
 
 /// Every recordable error must be decodable from its text.
 #[test]
-fn texts_of_errors_are_their_names_on_disk() {
+fn stored_errors_round_trip_by_text() {
     for error in Error::ALL {
         let bytes = remembered(Err(*error)).encode();
         assert_eq!(Remembered::decode(&bytes), Some(remembered(Err(*error))));
@@ -103,7 +103,7 @@ fn texts_of_errors_are_their_names_on_disk() {
 
 /// The checksum is stored with outcomes, so it must not change between versions.
 #[test]
-fn checksum_of_a_request() {
+fn request_checksum_is_stable() {
     let put = |value: &'static str| {
         let request = PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
         checksum(&Command { kind: Some(Kind::Put(request)) })
@@ -114,7 +114,7 @@ fn checksum_of_a_request() {
 
 /// Evicted keys leave no records, and each remaining key has one age record.
 #[test]
-fn what_leaves_the_window_leaves_the_store() {
+fn evicted_requests_leave_no_records() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     let mut window = Window::default();

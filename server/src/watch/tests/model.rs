@@ -496,7 +496,7 @@ impl Model {
 }
 
 #[test]
-fn everyone_is_told_everything_once_and_in_order() {
+fn every_watcher_gets_every_event_once_and_in_order() {
     let mut seen = BTreeMap::new();
     for seed in 0..300 {
         let mut model = Model::new(seed);

@@ -68,7 +68,7 @@ fn taken(inbox: &Inbox, max: usize) -> (Vec<String>, bool) {
 }
 
 #[test]
-fn outbox_takes_what_fits_and_one_frame_of_any_size() {
+fn outbox_is_bounded_but_accepts_one_oversized_frame() {
     let outbox = Outbox::new(1000);
     let mut cx = Context::from_waker(Waker::noop());
     let mut frames = Vec::new();
@@ -156,7 +156,7 @@ fn inbox_keeps_changes_up_to_the_bound_and_then_only_revisions() {
 }
 
 #[test]
-fn inbox_keeps_no_changes_and_wakes_nobody_while_nobody_watches() {
+fn inbox_stays_idle_without_watchers() {
     let inbox = Inbox::new(10, 1000);
     for revision in 2..100 {
         inbox.publish(Revision(revision), changes(1));
@@ -190,7 +190,7 @@ fn inbox_wakes_its_hub() {
 }
 
 #[test]
-fn hub_and_queues_may_go_to_threads() {
+fn hub_and_queues_are_send() {
     fn shared<T: Send + Sync>() {}
     fn moved<T: Send>() {}
     shared::<Inbox>();

@@ -18,7 +18,7 @@ const LAST: Revision = Revision(3);
 
 /// The hub may sleep while there are no watchers, but any input wakes it once there is one.
 #[test]
-fn the_hub_sees_what_comes() {
+fn the_hub_misses_no_wakeup() {
     let run = || {
         let inbox = Arc::new(Inbox::new(10, 1_000));
         let apply = thread::spawn({

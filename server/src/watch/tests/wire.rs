@@ -51,7 +51,7 @@ fn event(change: &Change, prev_kv: bool) -> Event {
 }
 
 #[test]
-fn answers_are_what_they_say() {
+fn control_responses_decode_correctly() {
     let encoder = encoder(usize::MAX);
     for watch_id in IDS {
         let read = |body| decode(&Frame::new(watch_id, body));
@@ -71,7 +71,7 @@ fn answers_are_what_they_say() {
 }
 
 #[test]
-fn events_are_what_they_say() {
+fn event_responses_decode_correctly() {
     let long = "x".repeat(300);
     let changes = [
         change(Kind::Put, "a", "1", None),

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_synced_may_be_lost_and_nothing_else() {
+    fn only_unsynced_data_can_be_lost() {
         let untouched = BTreeSet::from([Some(vec![1; 513])]);
         assert_eq!(left(|_, _| ()), untouched);
         assert_eq!(left(|medium, file| medium.node(file).write(511, &[2, 0])).len(), 4, "any of two sectors");

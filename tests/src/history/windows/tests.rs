@@ -172,7 +172,7 @@ fn read(from: &str, to: &str, found: &[&str], called: Time, returned: Time) -> O
 }
 
 #[test]
-fn valid_histories_have_an_order_and_bent_ones_have_none() {
+fn only_valid_histories_are_linearizable() {
     let mut bent = BTreeMap::<&str, usize>::new();
     for seed in 0..HISTORIES {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -196,7 +196,7 @@ fn valid_histories_have_an_order_and_bent_ones_have_none() {
 
 /// Covers requests that cross window edges, and old writes with unknown outcome.
 #[test]
-fn long_histories_are_judged_in_windows() {
+fn long_histories_are_checked_in_windows() {
     let mut refused = 0;
     for seed in 0..20 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

@@ -583,7 +583,7 @@ fn verdict(mut judge: Judge, history: &History) -> Result<(), String> {
 }
 
 #[test]
-fn true_histories_are_accepted_and_bent_ones_are_not() {
+fn real_histories_pass_and_falsified_ones_fail() {
     let histories = histories();
     for history in &histories {
         assert_eq!(verdict(Judge::new(), history), Ok(()), "a history as it was");

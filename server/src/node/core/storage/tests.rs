@@ -129,7 +129,7 @@ fn storage_matches_mem_storage() {
 
 /// raft-rs panics on any other error from these two calls.
 #[test]
-fn data_that_is_not_at_hand_is_temporarily_unavailable() {
+fn unloaded_data_is_temporarily_unavailable() {
     let mut pair = Pair::new();
     pair.append(1, &mut ChaCha8Rng::seed_from_u64(0));
     pair.sync();
