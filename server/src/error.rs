@@ -157,10 +157,10 @@ errors! {
     LockHeld => FailedPrecondition, "conclave: somebody else has the lock";
     PlaceLost => NotFound, "conclave: the place in the lock's line is gone: its session ended, or it was given back";
     NotAPlace => InvalidArgument, "conclave: place is not provided";
-    SessionStream => InvalidArgument, "conclave: a session's first message must be Open, with a stream above 0, and no other one may";
+    SessionStream => InvalidArgument, "conclave: a session stream must send Open exactly once, as its first message, with a stream number above 0";
     PrefixFull => ResourceExhausted, "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
-    PrefixBusy => ResourceExhausted, "conclave: more writes than a prefix may have in a second: slow down, or have its quota raised";
-    TooManyLeases => ResourceExhausted, "conclave: there are as many leases as there may be: revoke some, or have --max-leases raised";
+    PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";
+    TooManyLeases => ResourceExhausted, "conclave: too many leases; revoke some or raise --max-leases";
     TooManyQuotas => ResourceExhausted, "conclave: there are as many quotas as there may be";
     StreamRevisionFilter => Unimplemented, "RangeStream does not support revision filters";
 }

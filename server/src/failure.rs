@@ -46,7 +46,7 @@ impl Failure {
 
     /// Reports the failure to the log, standard error and the termination log.
     pub fn tell(&self) {
-        tracing::error!(target: "conclave", error = self.text, cause = self.cause, "cannot go on");
+        tracing::error!(target: "conclave", error = self.text, cause = self.cause, "fatal error");
         let line = self.line();
         eprintln!("{line}");
         let Some(path) = TERMINATION_LOG.get() else { return };

@@ -30,9 +30,9 @@ pub struct Place {
 /// The limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
-    #[error("there are as many as --max-connections and file descriptors allow")]
+    #[error("reached the limit set by --max-connections or by the open file limit")]
     InAll,
-    #[error("there are as many from this address as --max-connections-per-address allows")]
+    #[error("this address reached --max-connections-per-address")]
     Address,
 }
 

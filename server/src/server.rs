@@ -406,10 +406,10 @@ fn shut_down(
         tokio::select! {
             outcome = tokio::task::spawn_blocking(|| stopped.join()) => match outcome {
                 Ok(Ok(outcome)) => outcome,
-                _ => Err("stopping panicked".to_owned()),
+                _ => Err("the shutdown task panicked".to_owned()),
             },
             signal = ends.next() => {
-                tracing::warn!(signal, "asked to end a second time, not waiting any longer");
+                tracing::warn!(signal, "received a second signal; exiting immediately");
                 // Acknowledged writes are on disk, so SIGKILL loses nothing. `exit` would run library exit handlers
                 // while threads still use the libraries.
                 let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);

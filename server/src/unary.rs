@@ -46,7 +46,7 @@ pub async fn call<Reply: Message + Default, S: AsyncRead + AsyncWrite + Send + U
     request: &impl Message,
 ) -> Result<Reply, String> {
     let stream = timeout(patience, connecting).await;
-    let stream = stream.map_err(|_| "connecting takes too long".to_owned())?.map_err(|error| error.to_string())?;
+    let stream = stream.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
     let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
@@ -67,13 +67,13 @@ pub async fn call<Reply: Message + Default, S: AsyncRead + AsyncWrite + Send + U
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         match frame.map_err(|error| error.to_string())?.into_data() {
             Ok(data) if message.len() + data.len() <= MOST_BYTES => message.extend_from_slice(&data),
-            Ok(_) => return Err("the answer is too large".to_owned()),
+            Ok(_) => return Err("the response is too large".to_owned()),
             Err(frame) => frame.trailers_ref().map_or(Ok(()), failure)?,
         }
     }
     connection.abort();
     if message.len() < 5 || message[0] != 0 {
-        return Err("the answer holds no message".to_owned());
+        return Err("the response has no message".to_owned());
     }
     message.advance(5);
     Reply::decode(message).map_err(|error| error.to_string())

@@ -44,13 +44,10 @@ pub fn all(read: &impl Read) -> Vec<Alarm> {
     let mut cursor = read.scan(Family::Meta, Key::ALARMS, None);
     while cursor.valid() && cursor.key().starts_with(Key::ALARMS) {
         let Ok(Key::Alarm { kind, member }) = Key::decode(Family::Meta, cursor.key()) else {
-            engine::fatal("reading the table of alarms", "a key that is no alarm")
+            engine::fatal("reading the alarm table", "invalid alarm key")
         };
         if cursor.value() != &STANDS[..] {
-            engine::fatal(
-                "reading the table of alarms",
-                format!("the value of an alarm of {:x} cannot be read", member.0),
-            );
+            engine::fatal("reading the alarm table", format!("cannot decode an alarm of member {:x}", member.0));
         }
         found.push(Alarm { kind: Kind(kind), member });
         cursor.next();

@@ -38,7 +38,7 @@ pub(super) fn check(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Compac
 fn auto_compaction(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Option<AutoCompaction>, String> {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (mode, text) = (values.text("auto-compaction-mode"), values.text("auto-compaction-retention"));
-    let wrong = |wanted| Err(format!("--auto-compaction-retention={text}: with mode {mode} it is {wanted}"));
+    let wrong = |wanted| Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
     if !matches!(mode.as_str(), "periodic" | "revision") {
         return Err(format!("unknown auto-compaction-mode {mode:?}"));
@@ -52,9 +52,9 @@ fn auto_compaction(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Option<
             notes.push(Note::warning(message, "auto-compaction-retention", text.clone()));
             Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
         }
-        ("revision", None, None) => wrong("a number of revisions, as 1000"),
+        ("revision", None, None) => wrong("a number of revisions, such as 1000"),
         (_, Some(hours), _) => Ok(Some(AutoCompaction::Periodic(HOUR * u32::try_from(hours).unwrap_or(u32::MAX)))),
         (_, None, Some(time)) => Ok(Some(AutoCompaction::Periodic(time))),
-        (_, None, None) => wrong("a time, as 30m, or a number of hours"),
+        (_, None, None) => wrong("a duration, such as 30m, or a number of hours"),
     }
 }

@@ -91,7 +91,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
         _ => (user, password),
     };
     if !user.is_empty() && password.is_empty() {
-        return Err("--discovery-user needs a password: --discovery-password, or behind a colon".to_owned());
+        return Err("--discovery-user needs a password: set --discovery-password, or use user:password".to_owned());
     }
     Ok(Some(Discovery::Registry(Registry {
         token,

@@ -29,9 +29,9 @@ pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Ve
     if local_address == Some(None) {
         notes.push(Note {
             warning: true,
-            message:
-                "no address to connect to other members from: --initial-advertise-peer-urls has names and loopback only"
-                    .to_owned(),
+            message: "no source address for peer connections: --initial-advertise-peer-urls has only host names and \
+                 loopback addresses"
+                .to_owned(),
             about: ("feature-gates", "SetMemberLocalAddr".to_owned()),
         });
     }
@@ -96,7 +96,7 @@ impl Gates {
                 part.split_once('=').ok_or_else(|| format!("missing bool value for {}", part.trim()))?;
             let (name, value) = (name.trim(), value.trim());
             let on =
-                value::boolean(value).ok_or_else(|| format!("invalid value of {name}={value}, err: no boolean"))?;
+                value::boolean(value).ok_or_else(|| format!("invalid value of {name}={value}, err: not a boolean"))?;
             let names = GATES.iter().map(|gate| gate.name).chain(["AllAlpha", "AllBeta"]);
             let known = names.into_iter().find(|known| *known == name);
             given.insert(known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?, on);
@@ -139,6 +139,6 @@ mod tests {
         assert!(all.notes.is_empty(), "{:?}", all.notes);
         let alone = config(&["--name=a", "--feature-gates=SetMemberLocalAddr=true,FastLeaseKeepAlive=false"]);
         let [note] = &alone.notes[..] else { panic!("{:?}", alone.notes) };
-        assert!(alone.gates.local_address.is_none() && note.message.starts_with("no address to connect"));
+        assert!(alone.gates.local_address.is_none() && note.message.starts_with("no source address"));
     }
 }

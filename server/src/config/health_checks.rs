@@ -42,7 +42,10 @@ pub(super) fn check(values: &Values<'_>) -> Result<Vec<Targets>, String> {
     let parse = |text: &str| {
         let text = text.trim();
         Targets::parse(text).ok_or_else(|| {
-            format!("--health-checks-targets: {text:?} is not of the form ADDRESS/BITS or ADDRESS/BITS:PORT, as 10.0.0.0/8:8080")
+            format!(
+                "--health-checks-targets: {text:?} is not of the form ADDRESS/BITS or ADDRESS/BITS:PORT, such as \
+                 10.0.0.0/8:8080"
+            )
         })
     };
     targets.split(',').filter(|text| !text.is_empty()).map(parse).collect()

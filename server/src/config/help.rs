@@ -76,10 +76,7 @@ Common flags:
 "
     );
     for name in FIRST {
-        let flag = FLAGS
-            .iter()
-            .find(|flag| flag.name == *name)
-            .expect("they stand in the table (tests::help_and_completions_cover_all_flags)");
+        let flag = FLAGS.iter().find(|flag| flag.name == *name).expect("common flags are in the flag table");
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');
@@ -114,7 +111,7 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
     for flag in FLAGS.iter().filter(|flag| wanted(flag)) {
         if flag.group != group {
             group = flag.group;
-            let whose = if group == OWN { ", not etcd's" } else { "" };
+            let whose = if group == OWN { ", not in etcd" } else { "" };
             line(&mut text, format_args!("\n{group}{whose}:"));
         }
         let default = match shown_default(flag) {
@@ -158,7 +155,7 @@ fn shown_default(flag: &Flag) -> String {
 }
 
 fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("a String takes whatever is written");
+    writeln!(text, "{line}").expect("writing to a String cannot fail");
 }
 
 /// Wraps `words` at [`WIDTH`], prefixing the first line with `first` and the others with `next`.

@@ -95,7 +95,7 @@ impl Legacy {
 
     /// Applies the old flag `name` and records one warning. A setting under its current name takes precedence.
     pub(super) fn apply(self, given: &mut Given, name: &str, text: &str) -> Result<(), String> {
-        let flag = |name| parse::find(name).expect("the flag table has it");
+        let flag = |name| parse::find(name).expect("the flag is in the flag table");
         let enabled = || value::boolean(text).ok_or("parse error");
         let advice = match self {
             Self::Obsolete { .. } => "it has no effect".to_owned(),

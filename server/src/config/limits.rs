@@ -58,7 +58,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         count => Ok(count),
     };
     let header_bytes = match values.number("max-header-bytes") {
-        bytes @ LEAST_HEADER_BYTES..=MOST_HEADER_BYTES => u32::try_from(bytes).expect("the bound is far below"),
+        bytes @ LEAST_HEADER_BYTES..=MOST_HEADER_BYTES => u32::try_from(bytes).expect("the value was range-checked"),
         bytes => {
             return Err(format!(
                 "--max-header-bytes[{bytes}] must be from {LEAST_HEADER_BYTES} to {MOST_HEADER_BYTES}"

@@ -92,7 +92,7 @@ fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
             return Err("multi logoutput for \"default\" is not supported yet".to_owned());
         }
         if names.contains("systemd/journal") {
-            return Err("--log-outputs: systemd/journal takes the log alone, without other outputs".to_owned());
+            return Err("--log-outputs: systemd/journal cannot be combined with other outputs".to_owned());
         }
     }
     let found: Vec<_> = names.into_iter().map(output).collect();

@@ -75,12 +75,12 @@ use flags::{Flag, Standing};
 use gates::Gates;
 use parse::Given;
 
-/// Who speaks HTTP/2 with clients. Both serve the same handlers under the same limits (`docs/decisions/transport.md`).
+/// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/transport.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Http2 {
-    /// Ours.
+    /// The built-in implementation.
     Own,
-    /// The library, which takes more CPU.
+    /// The hyper library, which uses more CPU.
     Hyper,
 }
 
@@ -370,7 +370,7 @@ fn keepalive_interval(values: &Values<'_>) -> Option<Duration> {
 }
 
 fn streams(values: &Values<'_>) -> u32 {
-    u32::try_from(values.number("max-concurrent-streams").min(MAX_STREAMS)).expect("the bound is far below")
+    u32::try_from(values.number("max-concurrent-streams").min(MAX_STREAMS)).expect("the value was range-checked")
 }
 
 fn learners(values: &Values<'_>) -> Result<u32, String> {
@@ -452,14 +452,16 @@ fn mode(values: &Values<'_>) -> Result<Mode, String> {
     let modes = [("--bootstrap", bootstrap), ("--join", !join.is_empty()), ("--resume", resume)];
     let asked: Vec<_> = modes.into_iter().filter(|(_, asked)| *asked).map(|(name, _)| name).collect();
     if asked.len() > 1 {
-        return Err(format!("{} exclude each other", asked.join(" and ")));
+        return Err(format!("{} are mutually exclusive", asked.join(" and ")));
     }
     if existing && bootstrap {
-        return Err("--bootstrap makes a new cluster, --initial-cluster-state=existing joins one".to_owned());
+        return Err(
+            "--bootstrap creates a new cluster and cannot be combined with --initial-cluster-state=existing".to_owned()
+        );
     }
     let expected = (values.id("expect-cluster-id")?, values.id("expect-member-id")?);
     if !resume && expected != (None, None) {
-        return Err("--expect-cluster-id and --expect-member-id belong to --resume".to_owned());
+        return Err("--expect-cluster-id and --expect-member-id require --resume".to_owned());
     }
     join.iter().try_for_each(Endpoint::check_reachable)?;
     Ok(match (bootstrap, resume, existing) {
@@ -565,7 +567,9 @@ fn threads(values: &Values<'_>, name: &str, least: u64) -> Result<usize, String>
     // A larger value exceeds any machine's core count and is probably a typo.
     const MOST: u64 = 1024;
     match values.number(name) {
-        threads if (least..=MOST).contains(&threads) => Ok(usize::try_from(threads).expect("the bound is small")),
+        threads if (least..=MOST).contains(&threads) => {
+            Ok(usize::try_from(threads).expect("the value was range-checked"))
+        }
         threads => Err(format!("--{name}[{threads}] must be from {least} to {MOST}")),
     }
 }
@@ -575,7 +579,7 @@ struct Values<'a>(&'a Given);
 
 impl Values<'_> {
     fn text(&self, name: &str) -> String {
-        let flag = parse::find(name).expect("every name used here stands in the table (tests::names)");
+        let flag = parse::find(name).expect("the flag is in the flag table");
         self.0.get(name).unwrap_or(flag.default).to_owned()
     }
 
@@ -615,7 +619,7 @@ impl Values<'_> {
             return Ok(None);
         }
         let id = u64::from_str_radix(text.strip_prefix("0x").unwrap_or(&text), 16).ok().filter(|id| *id != 0);
-        id.map(Some).ok_or_else(|| format!("--{name}={text}: not an id in hexadecimal"))
+        id.map(Some).ok_or_else(|| format!("--{name}={text}: not a hexadecimal ID"))
     }
 
     /// Where clients come in, which may be a socket in the file system.

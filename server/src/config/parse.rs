@@ -263,7 +263,7 @@ fn check(flag: &Flag, text: &str) -> Result<(), String> {
             return if words.contains(&text) {
                 Ok(())
             } else {
-                Err(format!("invalid value, it is one of {}", words.join(", ").trim_start_matches(", ")))
+                Err(format!("invalid value, expected one of {}", words.join(", ").trim_start_matches(", ")))
             };
         }
     };

@@ -354,8 +354,8 @@ fn invalid_values_are_rejected() {
         assert!(refused.contains(text), "{argument}: {refused}");
         assert!(!usage || refused.starts_with("invalid value"), "{argument}: {refused}");
     };
-    says("--auth-token=paseto", "the kind of token is simple or jwt");
-    says("--auth-token=jwt,ttl", "each option is name=value");
+    says("--auth-token=paseto", "the token type must be simple or jwt");
+    says("--auth-token=jwt,ttl", "each option must be name=value");
     says("--auth-token=jwt,ttl=1m,ttl=2m", "ttl is given twice");
     says("--auth-token=jwt,ttl=soon", "ttl is not a duration");
     says("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls is required");
@@ -414,12 +414,12 @@ fn flags_select_the_start_mode() {
         let (refused, _) = refusal(arguments);
         assert!(refused.contains(text), "{arguments:?}: {refused}");
     };
-    says(&["--bootstrap", "--resume"], "--bootstrap and --resume exclude each other");
+    says(&["--bootstrap", "--resume"], "--bootstrap and --resume are mutually exclusive");
     says(&["--bootstrap", "--resume", "--join=http://a:1"], "--bootstrap and --join and --resume exclude");
-    says(&["--bootstrap", "--initial-cluster-state=existing"], "--bootstrap makes a new cluster");
-    says(&["--expect-member-id=1"], "belong to --resume");
-    says(&["--resume", "--expect-member-id=xyz"], "not an id in hexadecimal");
-    says(&["--resume", "--expect-cluster-id=0"], "not an id in hexadecimal");
+    says(&["--bootstrap", "--initial-cluster-state=existing"], "--bootstrap creates a new cluster");
+    says(&["--expect-member-id=1"], "require --resume");
+    says(&["--resume", "--expect-member-id=xyz"], "not a hexadecimal ID");
+    says(&["--resume", "--expect-cluster-id=0"], "not a hexadecimal ID");
     says(&["--join=a:1"], "URL scheme must be");
     says(&["--join=http://:1"], "unexpected empty host");
 }

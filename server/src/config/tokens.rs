@@ -26,7 +26,7 @@ pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Result<Option<JwtConfi
     let mut options: Vec<(&str, &str)> = Vec::new();
     for part in parts {
         let Some((name, value)) = part.split_once('=').filter(|(_, value)| !value.contains('=')) else {
-            return refused("each option is name=value");
+            return refused("each option must be name=value");
         };
         if options.iter().any(|(given, _)| *given == name) {
             return refused(&format!("{name} is given twice"));
@@ -40,7 +40,7 @@ pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Result<Option<JwtConfi
             return Ok(None);
         }
         "jwt" => {}
-        _ => return refused("the kind of token is simple or jwt"),
+        _ => return refused("the token type must be simple or jwt"),
     }
     for (name, _) in options.iter().filter(|(name, _)| !KNOWN.contains(name)) {
         notes.push(Note::warning("unknown JWT options", "auth-token", (*name).to_owned()));

@@ -81,7 +81,7 @@ impl Resolver {
     /// Returns `None` if the name does not exist.
     async fn ask(&self, name: &str) -> Result<Option<Vec<Record>>, String> {
         let id = rand::random();
-        let question = question(name, id).ok_or_else(|| format!("lookup {name}: this is no name"))?;
+        let question = question(name, id).ok_or_else(|| format!("lookup {name}: invalid domain name"))?;
         let mut last = String::new();
         for server in self.servers.iter().cycle().take(self.servers.len() * ATTEMPTS) {
             let answer = match timeout(PATIENCE, exchange(*server, &question)).await {

@@ -12,24 +12,24 @@ use crate::failure::{self, Failure};
 /// Exit code of a member that stopped because its store could not be read or written: `EX_IOERR` of `sysexits.h`.
 pub const EXIT_STORE: i32 = 74;
 
-const ADVICE_CORRUPT: &str = "What is on disk is not what was written: the disk, its controller or the memory of this \
-     machine changed it. No answer was given from it and no file was changed. Copy the data folder away, then restore a \
-     backup (single member), or remove this member from its cluster and add it again under a new id";
+const ADVICE_CORRUPT: &str = "The data on disk is corrupt; the disk, its controller or the memory may be failing. No \
+     corrupt data was served and no file was changed. Save a copy of the data directory. Then restore a backup \
+     (single member), or remove this member from the cluster and add it again with an empty data directory";
 
-const ADVICE_HEALING: &str = "Start this member again: if the others are a majority without it, it takes their state in \
-     the place of its own. Otherwise restore a backup. The disk, its controller or the memory of this machine may be failing";
+const ADVICE_HEALING: &str = "Restart this member: if the other members form a quorum, it recovers from their \
+     snapshot. Otherwise restore a backup. The disk, its controller or the memory may be failing";
 
 /// The corruption report, a file in the directory of a store that was found corrupt while in use.
 const NOTE: &str = "damaged";
 /// The path at which this process writes that report.
 static NOTE_AT: OnceLock<PathBuf> = OnceLock::new();
 
-const ADVICE_SPACE: &str = "The disk is full. Nothing that was acknowledged is lost: free space or grow the volume, then \
-     start this member again";
+const ADVICE_SPACE: &str =
+    "The disk is full. No acknowledged write was lost. Free space or grow the volume, then restart this member";
 
-const ADVICE_IO: &str = "Nothing that was acknowledged is lost: the raft log holds what the store has not flushed. See the \
-     kernel's log for the disk, then start this member again; if the error comes back, replace the disk, remove this \
-     member from its cluster and add it again under a new id";
+const ADVICE_IO: &str = "No acknowledged write was lost: unflushed writes are in the Raft log. Check the kernel log \
+     for disk errors, then restart this member. If the error recurs, replace the disk, remove this member from the \
+     cluster and add it again with an empty data directory";
 
 /// The store cannot be opened. The message includes the remedy. No file was changed.
 #[derive(Debug, thiserror::Error)]
@@ -80,12 +80,13 @@ impl OpenError {
         let text = error.to_string();
         match error.kind() {
             rocksdb::ErrorKind::IOError if text.contains("lock") && text.contains("LOCK") => Self::Locked(format!(
-                "{}: the store is in use by another process ({text}). Stop that process, or give this one another --data-dir",
+                "{}: the store is in use by another process ({text}). Stop that process, or use a different \
+                 --data-dir",
                 path.display()
             )),
             rocksdb::ErrorKind::InvalidArgument if text.contains("Column families not opened") => {
                 Self::Corrupt(format!(
-                    "{}: a newer version wrote this folder ({text}). Start that version, or a later one",
+                    "{}: a newer version wrote this directory ({text}). Start that version, or a later one",
                     path.display()
                 ))
             }

@@ -107,7 +107,7 @@ impl MemoryEngine {
     }
 
     fn lock(&self) -> MutexGuard<'_, Twin> {
-        self.shared.lock().expect("nothing panics while it holds the twin")
+        self.shared.lock().expect("the in-memory engine's lock is not poisoned")
     }
 
     pub(super) fn view(&self) -> MemoryView {
@@ -335,11 +335,11 @@ impl MemoryCursor<'_> {
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        &self.entry.as_ref().expect("the caller asked `valid`").0
+        &self.entry.as_ref().expect("the caller checked `valid`").0
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        &self.entry.as_ref().expect("the caller asked `valid`").1
+        &self.entry.as_ref().expect("the caller checked `valid`").1
     }
 
     pub(super) fn next(&mut self) {

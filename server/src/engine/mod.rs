@@ -262,7 +262,7 @@ impl Engine {
                 stores.replace(tables).unwrap_or_else(|error| error.stop());
             }
             (Store::Memory(memory), Entries::Memory(entries)) => memory.replace(entries),
-            _ => panic!("a replacement is of another engine"),
+            _ => panic!("the replacement store uses a different engine"),
         });
     }
 

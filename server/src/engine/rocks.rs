@@ -79,7 +79,7 @@ impl Drop for Folder {
         // Any leftovers are removed at the next start.
         removal::remove_files(path, |done| {
             if let Err(error) = done {
-                tracing::warn!(target: "conclave", %error, "cannot remove the store of before");
+                tracing::warn!(target: "conclave", %error, "cannot remove the previous store");
             }
         });
     }
@@ -143,7 +143,7 @@ impl Rocks {
             if !own.is_empty() {
                 self.db()
                     .ingest_external_file_cf_opts(self.family(family), &moved, own)
-                    .unwrap_or_else(|error| failed("take tables over", &error));
+                    .unwrap_or_else(|error| failed("ingest tables", &error));
             }
         }
     }
@@ -159,7 +159,7 @@ impl Rocks {
                 _ => {
                     return Err(OpenError::corrupt(
                         &file,
-                        format!("the table is missing, or not of {} bytes", table.size),
+                        format!("the table is missing, or its size is not {} bytes", table.size),
                     ));
                 }
             }
@@ -225,7 +225,7 @@ impl Rocks {
 
     pub(super) fn persisted(&self, key: MetaKey) -> Option<Bytes> {
         let value = self.db().get_pinned_cf_opt(self.family(Family::Meta), Key::Meta(key).bytes(), &self.only_flushed);
-        value.unwrap_or_else(|error| failed("read what is flushed", &error)).map(|value| Bytes::copy_from_slice(&value))
+        value.unwrap_or_else(|error| failed("read flushed data", &error)).map(|value| Bytes::copy_from_slice(&value))
     }
 
     pub(super) fn drop_history(&self, floor: Revision) {
@@ -462,11 +462,11 @@ impl<'a> RocksCursor<'a> {
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        self.inner.key().expect("the caller asked `valid`")
+        self.inner.key().expect("the caller checked `valid`")
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        self.inner.value().expect("the caller asked `valid`")
+        self.inner.value().expect("the caller checked `valid`")
     }
 
     pub(super) fn next(&mut self) {
@@ -489,7 +489,7 @@ impl<'a> RocksCursor<'a> {
             (Err(error), Some(gave_up)) if error.kind() == ErrorKind::Incomplete => {
                 gave_up.store(true, Ordering::Relaxed)
             }
-            (Err(error), _) => failed("read on", &error),
+            (Err(error), _) => failed("advance an iterator", &error),
         }
     }
 }

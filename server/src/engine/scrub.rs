@@ -49,7 +49,7 @@ impl Scrub {
             },
         };
         // Errors such as too many open files do not justify discarding the state.
-        tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "a scrub leaves a table out");
+        tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "scrub skipped a table");
         (self.family, self.from) = (self.family + 1, Vec::new());
         Ok(())
     }

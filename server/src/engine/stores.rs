@@ -201,7 +201,7 @@ impl Tables {
         options.set_writable_file_max_buffer_size(tuning::WRITTEN_BACK_BYTES / 2);
         let table = Table::new(options, |options| {
             let table = SstFileWriter::create(options);
-            table.open(&path).unwrap_or_else(|error| failed("begin a table", &error));
+            table.open(&path).unwrap_or_else(|error| failed("create a table", &error));
             table
         });
         let file = on(&path, File::open(&path)).unwrap_or_else(|error| error.stop());

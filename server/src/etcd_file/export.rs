@@ -141,7 +141,7 @@ impl Export {
     fn members(&self) -> Records {
         let record = |members::Member { id, name, peer_urls, client_urls, learner, .. }| {
             let member = schema::Member { id: id.0, name, peer_urls, client_urls, learner };
-            (format!("{:x}", id.0).into(), serde_json::to_vec(&member).expect("texts and numbers become JSON"))
+            (format!("{:x}", id.0).into(), serde_json::to_vec(&member).expect("strings and numbers serialize to JSON"))
         };
         members::all(&self.view).into_iter().map(record).collect()
     }

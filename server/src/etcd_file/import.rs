@@ -191,7 +191,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                     if change.kind == Kind::Put {
                         living.insert(name);
                     } else if !living.remove(&name) && revision > compacted.0 {
-                        return Err(Unfit::Damaged(format!("revision {revision} deletes a key that is not there")));
+                        return Err(Unfit::Damaged(format!("revision {revision} deletes a key that does not exist")));
                     }
                 }
                 Item::User(..) | Item::Role(..) | Item::Quota(_) => {}
@@ -269,7 +269,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 {
                     let place = (Revision(change.kv.mod_revision), Some(change.sub));
                     if place != (last.0.next(), Some(Sub(0))) && place != (last.0, last.1.map(Sub::next)) {
-                        return Err(Unfit::Damaged(format!("changes are missing behind revision {}", last.0)));
+                        return Err(Unfit::Damaged(format!("changes are missing after revision {}", last.0)));
                     }
                     last = place;
                 }

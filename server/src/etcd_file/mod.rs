@@ -45,20 +45,20 @@ pub use wal::Wal;
 /// The reason why a file is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Unfit {
-    #[error("it cannot be read: {0}")]
+    #[error("cannot read the file: {0}")]
     Unread(#[from] io::Error),
-    #[error("it is no file of etcd")]
+    #[error("not an etcd snapshot or database")]
     Foreign,
     #[error(
-        "it does not end with a SHA-256: it was cut, or copied from a data folder. Take `member/snap/db` of an etcd that \
-         was stopped with --skip-hash-check"
+        "the file does not end with a SHA-256: it was truncated, or copied from a data directory. To use \
+         `member/snap/db` of a stopped etcd, pass --skip-hash-check"
     )]
     NoDigest,
-    #[error("it does not fit the SHA-256 at its end: it was altered or cut")]
+    #[error("SHA-256 mismatch: the file was modified or truncated")]
     Altered,
-    #[error("it has {0}, which this version does not know")]
+    #[error("the file has {0}, which this version does not support")]
     Newer(String),
-    #[error("it is damaged: {0}")]
+    #[error("the file is corrupt: {0}")]
     Damaged(String),
 }
 

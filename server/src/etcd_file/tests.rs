@@ -98,10 +98,10 @@ fn invalid_contents_return_clear_errors() {
     };
     let version = vec![(schema::STORAGE_VERSION.to_vec(), b"3.8.0".to_vec())];
     for (buckets, says) in [
-        ([(&b"logs"[..], vec![]), (schema::META, vec![])], "no file of etcd"),
+        ([(&b"logs"[..], vec![]), (schema::META, vec![])], "not an etcd snapshot"),
         ([(schema::KEY, vec![]), (schema::META, version)], "the schema of etcd 3.8.0"),
-        ([(schema::KEY, deletion(3)), (schema::META, vec![])], "missing behind revision 1"),
-        ([(schema::KEY, deletion(2)), (schema::META, vec![])], "deletes a key that is not there"),
+        ([(schema::KEY, deletion(3)), (schema::META, vec![])], "missing after revision 1"),
+        ([(schema::KEY, deletion(2)), (schema::META, vec![])], "deletes a key that does not exist"),
     ] {
         let refusal = import(&bolt(&buckets), true).err().unwrap().to_string();
         assert!(refusal.contains(says), "{refusal}");

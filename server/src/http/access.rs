@@ -46,7 +46,7 @@ impl Access {
         let acts = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);
         let origin = headers.get(header::ORIGIN).filter(|_| acts);
         if origin.is_some_and(|origin| !self.origins.is_empty() && !self.lists(origin)) {
-            return Some(plain(StatusCode::FORBIDDEN, "This page is not on the list of --cors.\n"));
+            return Some(plain(StatusCode::FORBIDDEN, "This origin is not allowed by --cors.\n"));
         }
         // A CORS preflight request.
         (method == Method::OPTIONS).then(|| reply(StatusCode::OK, "text/plain; charset=utf-8", ""))

@@ -131,7 +131,7 @@ impl Http {
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::Profile => profile::profile(path, query).await,
             pages::Kind::Probe => {
-                let selection = health::Selection::parse(&path[1..]).expect("it was found by it");
+                let selection = health::Selection::parse(&path[1..]).expect("the entry was found by this key");
                 self.probe(selection, query).await
             }
         }
@@ -167,7 +167,7 @@ impl Http {
             );
         }
         let Ok(_alone) = self.shared.hashing.try_lock() else {
-            return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is under way\n");
+            return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is in progress\n");
         };
         let published = self.handle.published().clone();
         let hashed = tokio::task::spawn_blocking(move || mvcc::hash_published(&published, revision)).await;

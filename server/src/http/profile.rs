@@ -28,9 +28,9 @@ pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
     match path.strip_prefix(PREFIX) {
         Some("") => plain(
             StatusCode::OK,
-            "/debug/pprof/profile?seconds=30   CPU time by thread, for go tool pprof\n\
-             /debug/pprof/threads              threads with the CPU time of their lives\n\
-             /debug/pprof/cmdline              the start line\n",
+            "/debug/pprof/profile?seconds=30   CPU time by thread, for go tool \
+             pprof\n/debug/pprof/threads              total CPU time of each \
+             thread\n/debug/pprof/cmdline              the command line\n",
         ),
         Some("cmdline") => plain(StatusCode::OK, start_line().join("\0")),
         Some("threads") => {
@@ -160,7 +160,7 @@ fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
         profile.sample.push(proto::Sample { location_id: vec![id], value: vec![nanoseconds(*spent)] });
     }
     let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
-    gzip.write_all(&profile.encode_to_vec()).and_then(|()| gzip.finish()).expect("a Vec takes whatever is written")
+    gzip.write_all(&profile.encode_to_vec()).and_then(|()| gzip.finish()).expect("writing to a Vec cannot fail")
 }
 
 #[cfg(test)]

@@ -97,13 +97,13 @@ pub fn entries<I: LogIo>(
 #[must_use]
 pub fn describe(entry: &LogEntry) -> String {
     match entry.kind {
-        EntryKind::Normal if entry.data.is_empty() => "a term begins".to_owned(),
+        EntryKind::Normal if entry.data.is_empty() => "start of term".to_owned(),
         EntryKind::Normal => match crate::state::decode_entry(entry.data.clone()) {
             Ok(decoded) => format!("{decoded:?}"),
             Err(error) => format!("unreadable: {error}"),
         },
-        EntryKind::ConfChange => format!("a change of one member, {} bytes", entry.data.len()),
-        EntryKind::ConfChangeV2 => format!("a joint change of members, {} bytes", entry.data.len()),
+        EntryKind::ConfChange => format!("single membership change, {} bytes", entry.data.len()),
+        EntryKind::ConfChangeV2 => format!("joint membership change, {} bytes", entry.data.len()),
     }
 }
 

@@ -261,7 +261,7 @@ impl Expiry {
             && due <= now_ms
         {
             let lease = deadlines.leases[&id];
-            assert!(lease.deadline <= due, "a lease is looked at before its deadline");
+            assert!(lease.deadline <= due, "a lease is checked before its deadline");
             deadlines.set(id, Lease { due: now_ms + RETRY_MS, handed_out: true, ..lease });
             taken.push((id, lease.granted));
         }

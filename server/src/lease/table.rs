@@ -95,10 +95,7 @@ pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Ve
     let mut found = Vec::new();
     while found.len() < max && cursor.valid() {
         let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
-            engine::fatal(
-                "reading the table of lease keys",
-                format!("a key at lease {:x} that is no lease key", first.0),
-            )
+            engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", first.0))
         };
         while wanted.next_if(|id| *id < lease).is_some() {}
         match wanted.peek() {
@@ -133,7 +130,7 @@ pub fn standings(read: &impl Read) -> Vec<(LeaseId, Standing)> {
     let mut cursor = read.scan(Family::Leases, &[], None);
     while cursor.valid() {
         let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) else {
-            engine::fatal("reading the table of leases", "a key that is no lease id")
+            engine::fatal("reading the lease table", "invalid lease ID key")
         };
         found.push((id, read_standing(id, cursor.value())));
         cursor.next();
@@ -143,7 +140,7 @@ pub fn standings(read: &impl Read) -> Vec<(LeaseId, Standing)> {
 
 fn read_standing(id: LeaseId, value: &[u8]) -> Standing {
     decode(value).unwrap_or_else(|| {
-        engine::fatal("reading the table of leases", format!("the value of lease {:x} cannot be read", id.0))
+        engine::fatal("reading the lease table", format!("the value of lease {:x} cannot be read", id.0))
     })
 }
 
@@ -154,7 +151,7 @@ pub(super) fn encode(standing: Standing) -> Bytes {
     encode_varint(u64::try_from(grant.ttl_ms).expect("a granted TTL is positive"), &mut out);
     encode_varint(grant.index.0, &mut out);
     if let Some(left_ms) = left_ms {
-        encode_varint(u64::try_from(left_ms).expect("what is left is positive"), &mut out);
+        encode_varint(u64::try_from(left_ms).expect("the remaining TTL is positive"), &mut out);
     }
     out.freeze()
 }

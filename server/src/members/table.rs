@@ -85,7 +85,7 @@ fn walk(read: &impl Read, mut each: impl FnMut(MemberId, Stored)) {
     let mut cursor = read.scan(Family::Members, &[], None);
     while cursor.valid() {
         let Ok(Key::Member(id)) = Key::decode(Family::Members, cursor.key()) else {
-            engine::fatal("reading the table of members", "a key that is no member id")
+            engine::fatal("reading the member table", "invalid member ID key")
         };
         each(id, read_value(id, cursor.value()));
         cursor.next();
@@ -94,7 +94,7 @@ fn walk(read: &impl Read, mut each: impl FnMut(MemberId, Stored)) {
 
 fn read_value(id: MemberId, value: &[u8]) -> Stored {
     decode(id, value).unwrap_or_else(|| {
-        engine::fatal("reading the table of members", format!("the value of member {:x} cannot be read", id.0))
+        engine::fatal("reading the member table", format!("the value of member {:x} cannot be read", id.0))
     })
 }
 
@@ -115,7 +115,7 @@ pub fn put_founders(batch: &mut Batch, founders: &[Founder]) {
 pub fn founders(read: &impl Read) -> Vec<Founder> {
     let Some(value) = read.get(&Key::Meta(MetaKey::Founders)) else { return Vec::new() };
     let decoded = decode_founders(&value);
-    decoded.unwrap_or_else(|| engine::fatal("reading the first members", "their value cannot be read"))
+    decoded.unwrap_or_else(|| engine::fatal("reading the initial members", "cannot decode the value"))
 }
 
 pub(super) fn decode_founders(mut value: &[u8]) -> Option<Vec<Founder>> {

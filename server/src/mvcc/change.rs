@@ -234,7 +234,7 @@ impl<'b> Changes<'b> {
             found = Some(stored.with_value(key.clone(), Bytes::copy_from_slice(stored.value)));
             ControlFlow::Continue(())
         });
-        all_there.expect("the changes of a revision that is being made are all there");
+        all_there.expect("all changes of the current revision are present");
         found
     }
 }

@@ -119,9 +119,9 @@ pub(super) fn created(batch: &mut Batch, key: &[u8]) {
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
     let (mut rest, mut small) = (keys, Vec::new());
     while let Some(first) = rest.first() {
-        let piece = find(batch, first).expect("a key that existed is counted in a piece");
+        let piece = find(batch, first).expect("an existing key is counted in a bucket");
         let here = rest.partition_point(|key| piece.holds(key));
-        let keys = piece.keys.checked_sub(here as u64).expect("a piece counts every key that it holds");
+        let keys = piece.keys.checked_sub(here as u64).expect("a bucket counts all its keys");
         put(batch, &piece.end, keys);
         if keys <= SMALL {
             small.push(piece.end);
@@ -164,8 +164,8 @@ fn find(batch: &Batch, key: &[u8]) -> Option<Piece> {
 }
 
 fn left_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
-    let (last, just_below) = end.split_last().expect("an end is not empty");
-    assert_eq!(*last, 0, "a piece ends right behind a key, or all keys");
+    let (last, just_below) = end.split_last().expect("a bucket's end key is not empty");
+    assert_eq!(*last, 0, "a bucket ends immediately after a key, or after all keys");
     let (end, keys) = read.last_at_or_below(Family::Count, just_below)?;
     Some(Piece { end, keys: decode_count(&keys) })
 }
@@ -173,9 +173,9 @@ fn left_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
 /// Returns the bucket that ends at `end`, which must not be the last, and its successor.
 fn with_right(read: &impl Read, end: &[u8]) -> (Piece, Piece) {
     let mut pieces = read.scan(Family::Count, end, None);
-    let piece = Piece::at(&pieces).filter(|piece| piece.end == end).expect("a piece that was found is there");
+    let piece = Piece::at(&pieces).filter(|piece| piece.end == end).expect("the bucket exists");
     pieces.next();
-    (piece, Piece::at(&pieces).expect("the last piece ends behind all keys"))
+    (piece, Piece::at(&pieces).expect("the last bucket ends after all keys"))
 }
 
 /// The `number`th key, from 1, at or above `from`.
@@ -184,6 +184,6 @@ fn key_number(read: &impl Read, from: &[u8], number: u64) -> Vec<u8> {
     for _ in 1..number {
         keys.next();
     }
-    assert!(keys.valid(), "a piece holds the keys that it counts");
+    assert!(keys.valid(), "a bucket's count matches its keys");
     keys.key().to_vec()
 }

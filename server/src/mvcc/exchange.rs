@@ -108,7 +108,7 @@ fn old_in_order(
                 held += weight(key);
             }
             while held > memory && earliest.len() > 1 {
-                let (place, deleted, key) = earliest.pop().expect("there are several");
+                let (place, deleted, key) = earliest.pop().expect("the list is not empty");
                 (next, held) = (Some((place, deleted)), held - weight(&key));
             }
             ControlFlow::Continue(())

@@ -137,7 +137,7 @@ fn lost_history(at: Position, revision: Revision) -> ! {
     fatal(
         &format!("revision {revision} cannot be read"),
         format_args!(
-            "changes are missing, though at revision {} only what is below {} is compacted",
+            "changes are missing, although the store at revision {} is compacted only below {}",
             at.revision, at.compacted
         ),
     )

@@ -83,7 +83,7 @@ pub fn piece_while(
     query: &Query,
     visit: &mut dyn FnMut(VersionRef<'_>) -> ControlFlow<()>,
 ) -> Result<Option<Bytes>, Error> {
-    assert!(query.is_plain(), "pieces are made of a plain range");
+    assert!(query.is_plain(), "only a plain range is read in chunks");
     let (_, next) = Moment::of(at, query.revision)?.first(read, query, visit)?;
     Ok(next)
 }

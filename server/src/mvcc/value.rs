@@ -304,7 +304,7 @@ impl<'a> Reader<'a> {
 #[cold]
 pub(super) fn corrupt(what: &str, bytes: &[u8]) -> ! {
     let shown = &bytes[..bytes.len().min(64)];
-    fatal(&format!("a {what} does not decode"), format_args!("{} bytes, {shown:02x?}", bytes.len()))
+    fatal(&format!("cannot decode {what}"), format_args!("{} bytes, {shown:02x?}", bytes.len()))
 }
 
 #[cfg(test)]

@@ -87,12 +87,12 @@ impl Survey {
         let against = match self.members.iter().find(|member| member.id == id) {
             None => Some(format!("member {:x} is not in the cluster", id.0)),
             _ if self.members.iter().any(|member| member.leaving) => {
-                Some("a member is being replaced; ask again when that is done".to_owned())
+                Some("a member is being replaced; retry when that has finished".to_owned())
             }
             Some(member) if !member.voter => None,
             Some(_) if voters == 0 || healthy < needed => Some(format!(
-                "with member {:x} {how}, {healthy} of {voters} voters would be alive and close behind, and {needed} are \
-                 needed",
+                "with member {:x} {how}, {healthy} of {voters} voters would be active and up to date, and {needed} \
+                 are needed",
                 id.0
             )),
             Some(_) => None,

@@ -280,7 +280,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         Stats::add(&self.shared.stats.archives_installed, 1);
         let took_ms = (self.shared.host.now() - began).as_millis();
         let (index, revision) = (archive.index.0, now.revision.0);
-        tracing::info!(target: "conclave", index, revision, took_ms, "the state is that of another member");
+        tracing::info!(target: "conclave", index, revision, took_ms, "installed snapshot");
         self.shared.roster.publish(&self.state.read_view().view);
         self.count_leases();
         self.shared.findings.digests().add(archive.index, None);
@@ -384,7 +384,7 @@ pub fn decode(log_entry: LogEntry) -> Committed {
     let data = match kind {
         EntryKind::Normal => (!data.is_empty()).then_some(data),
         EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error)),
-        EntryKind::ConfChange => unreadable("no version makes entries of its kind".to_owned()),
+        EntryKind::ConfChange => unreadable("unsupported entry type".to_owned()),
     };
     let entry = data.map(|data| crate::state::decode_entry(data).unwrap_or_else(|error| unreadable(error.to_string())));
     Committed { index, term, entry, membership: kind != EntryKind::Normal }

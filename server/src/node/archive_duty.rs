@@ -84,7 +84,7 @@ impl<Io: LogIo> RaftThread<Io> {
             shared.install_may_rest.store(may_rest, Relaxed);
         }
         if let Some(archive) = duty.install {
-            tracing::info!(target: "conclave", index = archive.index.0, "the state of another member is put in");
+            tracing::info!(target: "conclave", index = archive.index.0, "installing snapshot");
             self.apply.push(ApplyItem::Install(archive));
         }
         if let Some(archive) = duty.discard {
@@ -92,12 +92,12 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         for (to, archive) in duty.opened {
             let index = archive.index.0;
-            tracing::info!(target: "conclave", to = %format_args!("{:x}", to.0), index, "a member needs the whole state");
+            tracing::info!(target: "conclave", to = %format_args!("{:x}", to.0), index, "follower needs a snapshot");
             self.events.push(Event::ArchiveOffered { to, archive });
         }
         for outgoing in duty.rescues {
             let (to, index) = (format_args!("{:x}", outgoing.to.0), outgoing.meta().index.0);
-            tracing::info!(target: "conclave", %to, index, "a member that recovers gets the whole state");
+            tracing::info!(target: "conclave", %to, index, "sending snapshot to a recovering member");
             self.carrier.push(outgoing);
         }
         for outgoing in duty.outgoing {
@@ -112,7 +112,7 @@ impl<Io: LogIo> RaftThread<Io> {
     pub(super) fn look_after_archives(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let (standing, followers) = (self.driver.standing(), self.driver.followers(now_ms));
         for to in self.shared.archives.look(&standing, &followers, now_ms) {
-            tracing::warn!(target: "conclave", to = %format_args!("{:x}", to.0), "gave up sending the whole state");
+            tracing::warn!(target: "conclave", to = %format_args!("{:x}", to.0), "abandoned snapshot transfer");
             inputs.push(Input::ArchiveSent { to, ok: false });
         }
         self.shared.set_needed_from(self.driver.needed_from(now_ms));

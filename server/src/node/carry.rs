@@ -42,7 +42,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
                     }
                 });
                 if let Err(error) = carried {
-                    tracing::error!(target: "conclave", %error, "no thread to send an archive; it is given up when it stalls");
+                    tracing::error!(target: "conclave", %error, "cannot start the snapshot sender thread; the transfer will time out");
                 }
             }
         }
@@ -60,7 +60,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
                 running.fetch_sub(1, Relaxed);
             });
             if let Err(error) = carried {
-                tracing::error!(target: "conclave", %error, "no thread to receive an archive");
+                tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
             }
         }
     })?;

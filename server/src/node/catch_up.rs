@@ -32,7 +32,10 @@ pub(super) enum Accepted {
 
 impl Accepted {
     pub(super) fn begin(&mut self, number: u64, archive: ArchiveMeta) {
-        assert!(!matches!(self, Self::Pending { .. } | Self::Durable { .. }), "one archive at a time");
+        assert!(
+            !matches!(self, Self::Pending { .. } | Self::Durable { .. }),
+            "only one snapshot is installed at a time"
+        );
         *self = Self::Pending { number, archive };
     }
 

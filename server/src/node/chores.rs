@@ -72,7 +72,7 @@ impl Chores {
         let due = self.compactor.as_mut().and_then(|compactor| compactor.look(now_ms, view.position, leading));
         let mut said = Vec::new();
         if let Some(revision) = due {
-            tracing::info!(target: "conclave", revision = revision.0, "compacts by itself");
+            tracing::info!(target: "conclave", revision = revision.0, "starting automatic compaction");
             said.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
         }
         if leading {

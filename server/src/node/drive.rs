@@ -424,7 +424,7 @@ impl<Io: LogIo> Driver<Io> {
             Input::Told(told) => self.tell(now_ms, told, effects),
             Input::Persisted(persisted) => self.persisted(&persisted),
             Input::Applied(index) => {
-                assert!(index >= self.applied, "applied does not go back");
+                assert!(index >= self.applied, "the applied index never decreases");
                 self.applied = index;
                 self.tell_applied();
             }
@@ -453,7 +453,7 @@ impl<Io: LogIo> Driver<Io> {
                 self.core.archive_sent(to, ok);
             }
             Input::Propose(_) | Input::Message(_) | Input::ArchiveStaged(_) => {
-                unreachable!("drive looks at them itself")
+                unreachable!("the driver handles these events itself")
             }
         }
     }

@@ -240,7 +240,7 @@ impl Handle {
                 Err(shared.why_late(began_ms, self.limits.election_ms))
             }
             Outcome::Answer(answer) => answer,
-            Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a slot of a proposal gets an answer"),
+            Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a proposal slot receives a proposal result"),
         }
     }
 
@@ -269,7 +269,7 @@ impl Handle {
         }
         match self.mailbox.read(self.deadline_ms())?.await {
             Outcome::Read(outcome) => outcome,
-            Outcome::Answer(_) | Outcome::Lease(_) => unreachable!("a slot of a read gets no answer"),
+            Outcome::Answer(_) | Outcome::Lease(_) => unreachable!("a read slot receives only a read result"),
         }
     }
 
@@ -388,7 +388,7 @@ impl Handle {
         // A flush blocks on the disk and must not stall this runtime.
         let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
         if let Err(error) = flushed {
-            tracing::error!(target: "conclave", %error, "the flush of a drain ended");
+            tracing::error!(target: "conclave", %error, "flush failed while draining");
         }
     }
 
@@ -553,7 +553,7 @@ impl Handle {
         match self.mailbox.ask(id, wish, self.deadline_ms())?.await {
             Outcome::Lease(Err(Error::Timeout)) if !shared.has_leader() => Err(Error::NoLeader),
             Outcome::Lease(outcome) => outcome,
-            Outcome::Answer(_) | Outcome::Read(_) => unreachable!("a slot of a question gets what is known of a lease"),
+            Outcome::Answer(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
         }
     }
 }

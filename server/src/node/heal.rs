@@ -106,23 +106,23 @@ impl Recovery {
         };
         let phase = lock(&self.phase).clone();
         let now = match phase {
-            Phase::Asks(Progress::Alone) => "no other member answers".to_owned(),
+            Phase::Asks(Progress::Alone) => "no other member responds".to_owned(),
             Phase::Asks(Progress::NoLeader { recovering, answered, of }) if recovering.is_empty() => {
-                format!("{answered} of {of} other members answer, and none of them leads")
+                format!("{answered} of {of} other members respond, but none is the leader")
             }
             Phase::Asks(Progress::NoLeader { recovering, answered, of }) => format!(
-                "{answered} of {of} other members answer, none of them leads, and these recover as well: {}. Members that \
-                 recover do not count: a majority with whole logs has to run. Start the members that are down; if too \
-                 many have lost their logs, restore their log folders, or restore a backup",
+                "{answered} of {of} other members respond, none is the leader, and these are also recovering: {}. \
+                 Recovery needs a majority of members with intact logs. Start the members that are down; if too many \
+                 have lost their logs, restore their log directories, or restore a backup",
                 names(&recovering)
             ),
             Phase::Asks(Progress::Confirming(leader)) => {
-                format!("member {:x} leads, and has yet to prove it to a majority", leader.0)
+                format!("waiting for member {:x} to confirm its leadership with a majority", leader.0)
             }
             Phase::Asks(Progress::Awaiting { leader, index }) => {
-                format!("waiting for the state of member {:x} as of entry {index} or later", leader.0)
+                format!("waiting for a snapshot from member {:x} at index {index} or later", leader.0)
             }
-            Phase::PutsIn(index) => format!("the state as of entry {index} is put in"),
+            Phase::PutsIn(index) => format!("installing the snapshot at index {index}"),
         };
         format!("the member is recovering: {now}")
     }
@@ -179,7 +179,7 @@ pub(super) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
             let voters: Vec<_> = start::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
             let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
             if others <= voters.len() / 2 || !put_aside(config, dir, &found)? {
-                tracing::error!(target: "conclave", found, "the state is damaged, and no majority can give another: restore a backup");
+                tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
             }
         }
         dir.reset_damage_report();
@@ -210,7 +210,7 @@ fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool
     }
     let Some(aside) = dir.quarantine_store()? else { return Ok(false) };
     let aside = aside.display();
-    tracing::error!(target: "conclave", found, %aside, "the state is damaged; it was put aside, and another member's takes its place");
+    tracing::error!(target: "conclave", found, %aside, "quarantined the corrupt store; recovering from another member's snapshot");
     Ok(true)
 }
 
@@ -269,7 +269,7 @@ impl<V: Volume> Prepared<V> {
         tracing::error!(
             target: "conclave",
             found = recovery.why(),
-            "synced data is lost here; the member neither votes nor answers before it has it again from the others"
+            "synced data was lost; not voting or serving until it is recovered from the other members"
         );
         let host = self.config.host.clone();
         self.transport.set_running();
@@ -304,7 +304,7 @@ impl<V: Volume> Prepared<V> {
             took_ms = waiting.elapsed_ms(),
             data_dir = %self.config.data_dir.display(),
             aside = aside.join(","),
-            "the member has recovered; what was left of its log stands aside, and can be removed"
+            "the member has recovered; its quarantined log files (*.aside-*) can be removed"
         );
         whole.healed = true;
         self.found = Found::Whole(Box::new(whole));
@@ -420,7 +420,7 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         });
         if let Err(error) = carried {
             self.incoming.fetch_sub(1, Relaxed);
-            tracing::error!(target: "conclave", %error, "no thread to receive an archive");
+            tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
         }
     }
 }

@@ -19,10 +19,7 @@ pub(super) const STEP_BYTES: usize = 64 << 10;
 pub enum InstallFailed {
     #[error(transparent)]
     Failed(#[from] StagingFailed),
-    #[error(
-        "the staged archive cannot be read any more ({0}): the disk changed it. This member gets another one when it is \
-         started again"
-    )]
+    #[error("the staged snapshot is corrupt on disk ({0}). Restart this member to receive a new one")]
     Damaged(Broken),
 }
 
@@ -50,7 +47,7 @@ impl Install {
     /// Panics if `meta` is not staged. A snapshot stays staged once Raft has accepted it or the log starts after it.
     #[must_use]
     pub fn new<I: LogIo>(staging: &mut Staging<I>, meta: &ArchiveMeta) -> Self {
-        assert_eq!(staging.staged(), Some(meta), "what is to be installed is staged");
+        assert_eq!(staging.staged(), Some(meta), "the snapshot to install is staged");
         staging.claim();
         Self { meta: meta.clone(), checker: Checker::new(), at: 0, begun: false }
     }

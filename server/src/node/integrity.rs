@@ -75,9 +75,10 @@ impl<Io: LogIo> RaftThread<Io> {
             _ if shared.readiness.has_diverged() => self.driver.fence(),
             None | Some((.., Found::Unknown)) => {}
             Some((after, last, Found::Same)) => Stats::add(&shared.stats.entries_compared, last.0 - after.0),
-            Some((after, last, Found::Outvoted)) if self.heals => {
-                engine::condemn(&format!("a majority made something else of the entries {} to {last}", after.next()))
-            }
+            Some((after, last, Found::Outvoted)) if self.heals => engine::condemn(&format!(
+                "the results of entries {} to {last} differ from the majority's",
+                after.next()
+            )),
             Some((after, last, found)) => {
                 let (first, last) = (after.next().0, last.0);
                 tracing::error!(target: "conclave", first, last, ?found, "members applied the same entries with different results");

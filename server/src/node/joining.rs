@@ -68,7 +68,7 @@ impl Handle {
         match self.judge_newcomer(ask).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::info!(target: "conclave", %error, "cannot answer a newcomer now");
+                tracing::info!(target: "conclave", %error, "cannot handle a join request now");
                 JoinAnswer::Unavailable
             }
         }

@@ -268,7 +268,7 @@ impl Running {
         }
         let took_ms = began.elapsed().as_millis();
         let handed_over = shared.term() > term && !shared.leading();
-        tracing::info!(target: "conclave", handed_over, took_ms, "handed leadership over before stopping");
+        tracing::info!(target: "conclave", handed_over, took_ms, "transferred leadership before stopping");
     }
 
     /// Rejects new requests, completes those in flight, and makes everything durable.

@@ -331,7 +331,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         if effects.too_slow {
             Stats::add(&self.shared.stats.slow_disk_hand_overs, 1);
-            tracing::warn!(target: "conclave", "the disk of this leader is far slower than the others'; it hands over");
+            tracing::warn!(target: "conclave", "transferring leadership because this member's disk is much slower than its peers'");
         }
         self.mind_heartbeats(now_ms, &effects.send);
         self.transport.send(effects.send);
@@ -364,7 +364,7 @@ impl<Io: LogIo> RaftThread<Io> {
             Stats::add(&self.shared.stats.messages_refused, effects.refused.len() as u64);
             if now_ms >= self.clock.next_refused_log_ms {
                 self.clock.next_refused_log_ms = now_ms + REFUSED_LOG_MS;
-                tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), why, "refused a message");
+                tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), why, "rejected a Raft message");
             }
         }
     }

@@ -27,32 +27,33 @@ pub struct StateFacts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     #[error(
-        "the raft log ends at index {last}, but the state has applied index {applied}: synced entries are gone. Nothing \
-         was changed. Restore the folder of the log, or remove this member from its cluster and add it again under a \
-         new id; a single member is restored from a backup"
+        "the raft log ends at index {last}, but the state has applied index {applied}: synced entries are gone. \
+         Nothing was changed. Restore the log directory, or remove this member from its cluster and add it again \
+         under a new id; for a single member, restore a backup"
     )]
     LogShort { last: LogIndex, applied: LogIndex },
     #[error(
-        "the raft log begins at index {first}, but the state has applied only index {applied}: what lies between was cut \
-         away because the state once held it. Nothing was changed. Restore the folder of the state, or remove this \
-         member from its cluster and add it again under a new id; a single member is restored from a backup"
+        "the raft log begins at index {first}, but the state has applied only index {applied}: the entries in \
+         between were already compacted. Nothing was changed. Restore the store directory, or remove this member \
+         from its cluster and add it again under a new id; for a single member, restore a backup"
     )]
     Hole { first: LogIndex, applied: LogIndex },
     #[error(
-        "the raft log holds term {in_log} at index {index}, but the state applied it in term {in_state}: they are not of \
-         the same member, or not of the same time. Nothing was changed. Restore both folders from the same copy"
+        "the raft log holds term {in_log} at index {index}, but the state applied it in term {in_state}: they come \
+         from different members or different points in time. Nothing was changed. Restore both directories from the \
+         same copy"
     )]
     Terms { index: LogIndex, in_log: Term, in_state: Term },
     #[error(
-        "the raft log remembers votes up to term {in_log}, but the state applied entry {index} in term {in_state}: the log \
-         folder is an old copy, and what this member voted since is forgotten. Nothing was changed. Restore the folder \
-         of the log, or remove this member from its cluster and add it again under a new id"
+        "the raft log records votes up to term {in_log}, but the state applied entry {index} in term {in_state}: the \
+         log directory is an old copy, and later votes are lost. Nothing was changed. Restore the log directory, or \
+         remove this member from its cluster and add it again under a new id"
     )]
     Votes { in_log: Term, index: LogIndex, in_state: Term },
     #[error(
-        "the raft log holds votes or entries, but the state is empty. Nothing was changed. Restore the folder of the \
-         state, or remove this member from its cluster and add it again under a new id; a single member is restored \
-         from a backup"
+        "the raft log holds votes or entries, but the state is empty. Nothing was changed. Restore the store \
+         directory, or remove this member from its cluster and add it again under a new id; for a single member, \
+         restore a backup"
     )]
     StateLost,
 }

@@ -14,20 +14,20 @@ pub enum StartError {
     NotInitial(String),
     #[error("{0}")]
     Initial(String),
-    #[error("data folder {path}: {found}. {on_nothing}")]
+    #[error("data directory {path}: {found}. {on_nothing}")]
     Nothing { path: PathBuf, found: &'static str, on_nothing: &'static str },
-    #[error("data folder {path} holds {what} {found:x}, and {expected:x} was expected. It was not touched")]
+    #[error("data directory {path} holds {what} {found:x}, but {expected:x} was expected. Nothing was changed")]
     Unexpected { path: PathBuf, what: &'static str, found: u64, expected: u64 },
     #[error(
-        "the cluster of this member agreed on feature level {agreed}, and this program understands levels up to {ours}. \
-         Nothing was touched: start the version that the other members run, or a later one"
+        "the cluster uses feature level {agreed}, but this version supports levels up to {ours}. Nothing was \
+         changed. Start the version that the other members run, or a later one"
     )]
     Level { agreed: u32, ours: u32 },
     #[error("the initial cluster gives two members the same peer URLs")]
     SameUrls,
     #[error(
-        "the data folder was founded for a member with other peer URLs or another cluster token than {0} has now, and its \
-         first start was not finished. Give it the settings of then, or an empty folder"
+        "the data directory holds an unfinished bootstrap with different peer URLs or a different cluster token than \
+         {0} has now. Use the original settings, or an empty directory"
     )]
     OtherMember(String),
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub enum StartError {
     Staging(#[from] StagingFailed),
     #[error(transparent)]
     Install(#[from] InstallFailed),
-    #[error("{0} (the other members can heal this, and were not asked)")]
+    #[error("{0} (recovery from the other members is possible but was not attempted)")]
     Recovering(String),
     #[error("{0}")]
     Raft(String),

@@ -73,13 +73,14 @@ impl<Io: LogIo> Scrubber<Io> {
             let damage = self.read_log()?.and(self.read_store()?).err();
             match &damage {
                 None => {
-                    tracing::info!(target: "conclave", took = ?began.elapsed(), "scrubbed log and store: no damage")
+                    tracing::info!(target: "conclave", took = ?began.elapsed(), "scrub found no corruption")
                 }
                 Some(damage) => tracing::error!(
                     target: "conclave",
                     damage,
-                    "a file is damaged. This member heals as soon as a majority is well without it, unless --self-heal is \
-                     off; until then it serves what it can read. In a cluster of one or two nobody can heal it: restore a backup"
+                    "scrub found a corrupt file. Unless --self-heal is off, this member repairs itself once the \
+                     other members form a healthy quorum; until then it serves the readable data. In a cluster of \
+                     one or two members, restore a backup"
                 ),
             }
             *self.shared.findings.damage() = damage;

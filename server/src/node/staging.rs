@@ -39,7 +39,7 @@ const LARGEST_PAGE: u64 = 2 << 20;
 
 /// A fatal file error, as for the log. The call's effect is unknown until the next start.
 #[derive(Debug, thiserror::Error)]
-#[error("archive: cannot {action} {file}: {source}")]
+#[error("snapshot: cannot {action} {file}: {source}")]
 pub struct StagingFailed {
     action: &'static str,
     file: &'static str,
@@ -103,17 +103,17 @@ impl<I: LogIo> Staging<I> {
     pub fn open(io: I, cluster: ClusterId) -> Result<Self, StagingFailed> {
         let mut staging =
             Self { io: Arc::new(io), cluster, slot: Slot::Empty, session: 0, chunk_bytes: CHUNK_BYTES as u64 };
-        let names = staging.io.list().map_err(failed("list", "the folder of archives"))?;
+        let names = staging.io.list().map_err(failed("list", "the snapshot directory"))?;
         let has = |name: &str| names.iter().any(|found| found == name);
         if has(STAGED) {
             // A crash may have left the rename unsynced. Raft may restart its log after this snapshot, so a later power
             // failure must not undo the rename.
-            staging.io.sync_dir().map_err(failed("sync the folder of", STAGED))?;
+            staging.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
             let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
             match staging.look_through(&file)? {
                 Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None },
                 Err(broken) => {
-                    tracing::error!(target: "conclave", %broken, "the staged archive is damaged and was removed");
+                    tracing::error!(target: "conclave", %broken, "removed a corrupt staged snapshot");
                     staging.remove(STAGED)?;
                 }
             }
@@ -134,7 +134,8 @@ impl<I: LogIo> Staging<I> {
     }
 
     fn receiver(&self, meta: &ArchiveMeta) -> Receiver {
-        Receiver::new(meta.clone()).in_chunks_of(usize::try_from(self.chunk_bytes).expect("it was one"))
+        Receiver::new(meta.clone())
+            .in_chunks_of(usize::try_from(self.chunk_bytes).expect("the variant was checked above"))
     }
 
     fn look_through(&self, file: &I::File) -> Result<Result<ArchiveMeta, Broken>, StagingFailed> {
@@ -150,13 +151,13 @@ impl<I: LogIo> Staging<I> {
         if !checker.is_whole() {
             return Ok(Err(Broken::Short));
         }
-        let meta = checker.meta().expect("a whole archive has a head").clone();
+        let meta = checker.meta().expect("a complete snapshot has a header").clone();
         let fits = meta.cluster == self.cluster && fits(&meta, checker.applied());
         Ok(if fits { Ok(meta) } else { Err(Broken::Another) })
     }
 
     fn read(&self, file: &I::File, name: &'static str, at: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
-        let mut bytes = vec![0; usize::try_from(length).expect("a piece fits into memory")];
+        let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits in memory")];
         self.io.read_at(file, at, &mut bytes).map_err(failed("read", name))?;
         Ok(bytes)
     }
@@ -298,16 +299,16 @@ impl<I: LogIo> Staging<I> {
             return Ok(ToSender::Have(receiver.have()));
         }
         self.io.rename(PARTIAL, STAGED).map_err(failed("rename", PARTIAL))?;
-        self.io.sync_dir().map_err(failed("sync the folder of", STAGED))?;
+        self.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
         let Slot::Partial { file, receiver, .. } = std::mem::replace(&mut self.slot, Slot::Empty) else {
-            unreachable!("it was just looked at")
+            unreachable!("the state was checked above")
         };
         self.slot = Slot::Staged { file, meta: receiver.meta().clone(), claim: Claim::Held };
         Ok(ToSender::Staged)
     }
 
     fn give_up(&mut self, why: &dyn std::fmt::Display, refusal: Refusal) -> Result<ToSender, StagingFailed> {
-        tracing::warn!(target: "conclave", %why, "an archive is not received any further");
+        tracing::warn!(target: "conclave", %why, "aborted receiving a snapshot");
         self.slot = Slot::Empty;
         self.remove(PARTIAL)?;
         Ok(ToSender::Refused(refusal))
@@ -348,7 +349,7 @@ impl<I: LogIo> Staging<I> {
     /// Reads up to `most` bytes of the staged snapshot at offset `at`. Empty at the end.
     pub(super) fn read_staged(&self, at: u64, most: u64) -> Result<Vec<u8>, StagingFailed> {
         let Slot::Staged { file, claim: Claim::Held, .. } = &self.slot else {
-            panic!("only what is staged and claimed is read")
+            panic!("only a staged and claimed snapshot is read")
         };
         let length = self.io.len(file).map_err(failed("measure", STAGED))?;
         if at.is_multiple_of(LARGEST_PAGE) {

@@ -266,7 +266,7 @@ impl<V: Volume> Opening<V> {
     pub fn prepare(self) -> Result<Prepared<V>, StartError> {
         let Self { config, folder } = self;
         let Mounted::Member(dir) = folder else {
-            let on_nothing = "No member of the cluster was asked to let it in";
+            let on_nothing = "This member has not requested to join a cluster";
             return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
         };
         dir.release_ballast_if_full();
@@ -381,7 +381,7 @@ impl<V: Volume> Prepared<V> {
             applied = start.applied.0,
             commit = start.hard_state.commit.0,
             last = recovered.last.0,
-            "the member starts"
+            "starting Raft node"
         );
         // Recovery may have replaced the member list.
         transport.rosters().publish(&state.read_view().view);
@@ -434,7 +434,7 @@ impl Node {
         if let Mounted::Member(dir) = &opening.folder {
             say_where_the_log_is(&opening.config, dir);
             if let Some(mode) = dir.loose_permissions() {
-                tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "others may look into the data folder");
+                tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "the data directory is accessible to other users");
             }
         }
         Ok(opening)
@@ -493,11 +493,11 @@ pub(super) fn take_up<V: Volume>(
     let options = stored.log_options(config.log_segment_bytes);
     let (log, recovered) = LogStore::open(dir.files(Area::Log, config), options)?;
     if let Some(torn) = &recovered.torn {
-        tracing::info!(target: "conclave", ?torn, "cut what was not finished when this member stopped");
+        tracing::info!(target: "conclave", ?torn, "truncated incomplete write at end of Raft log");
     }
     if recovery::install_due(&recovered, &facts(state), staging.staged()) && !mutants::is(Mutant::StartSkipsSnapshot) {
-        let archive = staging.staged().expect("it is due because it is staged").clone();
-        tracing::info!(target: "conclave", index = archive.index.0, "puts in the state of another member");
+        let archive = staging.staged().expect("a snapshot that is due for installation is staged").clone();
+        tracing::info!(target: "conclave", index = archive.index.0, "installing staged snapshot");
         Install::new(staging, &archive).finish(staging, state)?;
         check_level(config, state)?;
     }
@@ -540,7 +540,7 @@ fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
     let is = dir.log_dir().canonicalize().ok();
     if is.is_some() && is != wanted.canonicalize().ok() {
         let (is, wanted) = (is.unwrap_or_default(), wanted.display());
-        tracing::warn!(target: "conclave", is = %is.display(), %wanted, "the log stays where it was made; --wal-dir is for the first start");
+        tracing::warn!(target: "conclave", is = %is.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
     }
 }
 
@@ -568,7 +568,7 @@ fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
         }
         Mode::Resume { on_nothing, .. } if !found.initialised && found.origin.is_none() => {
             let path = config.data_dir.clone();
-            return Err(StartError::Nothing { path, found: "the member in it never ran", on_nothing });
+            return Err(StartError::Nothing { path, found: "its member has never run", on_nothing });
         }
         Mode::Resume { cluster, member, .. } => (cluster, member),
     };

@@ -79,6 +79,6 @@ pub(super) fn behind<R: Send>(name: &'static str, run: impl FnOnce() -> R + Send
 /// library/kernel differences").
 pub fn give_way() {
     if let Err(error) = rustix::process::setpriority_process(None, GIVES_WAY) {
-        tracing::debug!(target: "conclave", %error, "a thread keeps its priority");
+        tracing::debug!(target: "conclave", %error, "cannot change thread priority");
     }
 }

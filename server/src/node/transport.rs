@@ -330,7 +330,7 @@ impl Transport {
     pub fn close(&self, outbox: &Outbox, lane: Lane) {
         let lost = {
             let mut queue = outbox.queue(lane);
-            assert!(queue.open, "only what was opened is closed");
+            assert!(queue.open, "only an open lane is closed");
             queue.open = false;
             let mut lost = Lost { tell: !std::mem::replace(&mut queue.told, true), ..Lost::default() };
             queue.clear().into_iter().for_each(|message| lost.add(message));

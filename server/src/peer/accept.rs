@@ -32,7 +32,7 @@ pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Arri
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = served {
-                tracing::debug!(target: "conclave", %error, "a connection from a member ended");
+                tracing::debug!(target: "conclave", %error, "incoming peer connection closed");
             }
         });
     }
@@ -55,7 +55,7 @@ async fn serve(mut inbound: Inbound, shell: &Shell, stranger: Place) -> Result<(
     if !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::Silence)) {
         Stats::add(&traffic.receive_failures, 1);
         let member = format_args!("{:x}", admitted.member().0);
-        tracing::warn!(target: "conclave", %member, error = ?outcome, "closed a connection for what came in");
+        tracing::warn!(target: "conclave", %member, error = ?outcome, "closed peer connection after invalid input");
     }
     outcome
 }
@@ -93,7 +93,7 @@ impl Inbound {
         let judged = match shell.gate.judge(&hello, shell.transport.last()) {
             Ok(judged) => judged,
             Err(error) => {
-                tracing::error!(target: "conclave", %error, "cannot remember a member, so it is not let in");
+                tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
                 return Ok(None);
             }
         };
@@ -179,17 +179,16 @@ impl Inbound {
         match frame {
             frame::Kind::Messages(batch) => {
                 for message in batch.messages {
-                    let message =
-                        convert::message_in(message).ok_or(WireError::Unexpected("an unknown kind of message"))?;
+                    let message = convert::message_in(message).ok_or(WireError::Unexpected("unknown message type"))?;
                     if !may_come_from(&message, from.member(), shell.gate.me().member) {
-                        return Err(WireError::Unexpected("a message of somebody else, or for somebody else"));
+                        return Err(WireError::Unexpected("wrong sender or recipient"));
                     }
                     messages.push(message);
                 }
                 Ok(())
             }
             frame::Kind::Ping(ping) if ping.number > 0 => self.pong(ping.number),
-            _ => Err(WireError::Unexpected("a frame that this connection is not for")),
+            _ => Err(WireError::Unexpected("wrong frame type for this connection")),
         }
     }
 
@@ -199,7 +198,7 @@ impl Inbound {
         wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number }));
         match self.write.try_write(&out) {
             Ok(written) if written == out.len() => Ok(()),
-            Ok(_) => Err(WireError::Unexpected("nobody reads our answers")),
+            Ok(_) => Err(WireError::Unexpected("the peer is not reading responses")),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
             Err(error) => Err(error.into()),
         }

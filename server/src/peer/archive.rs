@@ -29,7 +29,7 @@ pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Tak
             let member = format_args!("{:x}", target.member.0);
             // Dropping the pipe notifies `node`, which opens another if needed.
             if let Err(error) = give(&shell, &target, pipe).await {
-                tracing::warn!(target: "conclave", %member, %error, "a connection for an archive ended");
+                tracing::warn!(target: "conclave", %member, %error, "snapshot connection closed");
             }
         });
     }
@@ -89,12 +89,12 @@ async fn send(
                 frame = reader.frame() => match frame? {
                     frame::Kind::Pong(_) => {}
                     frame::Kind::ArchiveAnswer(answer) => {
-                        let answer = convert::to_sender_in(&answer).ok_or(WireError::Unexpected("an unknown answer"))?;
+                        let answer = convert::to_sender_in(&answer).ok_or(WireError::Unexpected("unknown response"))?;
                         if answers.try_send(answer).is_err() {
-                            return Err(WireError::Unexpected("more answers than chunks"));
+                            return Err(WireError::Unexpected("more responses than chunks"));
                         }
                     }
-                    _ => return Err(WireError::Unexpected("a frame that is no answer")),
+                    _ => return Err(WireError::Unexpected("expected a response frame")),
                 },
                 _ = looks.tick() => {
                     if reader.received() > 0 {
@@ -133,11 +133,11 @@ pub(super) async fn take(
                 frame::Kind::Ping(ping) => wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: ping.number })),
                 other => {
                     let frame = convert::to_receiver_in(other)
-                        .ok_or(WireError::Unexpected("a frame that is not of an archive"))?;
+                        .ok_or(WireError::Unexpected("expected a snapshot frame"))?;
                     match frames.try_send(frame) {
                         Ok(()) => {}
                         Err(mpsc::error::TrySendError::Full(_)) => {
-                            return Err(WireError::Unexpected("more chunks than were asked for"));
+                            return Err(WireError::Unexpected("more chunks than requested"));
                         }
                         Err(mpsc::error::TrySendError::Closed(_)) => {
                             // `node` has closed the pipe. Send its remaining responses.

@@ -48,11 +48,11 @@ fn count(mut bytes: &[u8], level: Level, parts: &mut usize) -> Result<(), WireEr
             continue;
         }
         let len = usize::try_from(decode_varint(&mut bytes)?).unwrap_or(usize::MAX);
-        let (inner, rest) = bytes.split_at_checked(len).ok_or(WireError::Unexpected("a field that is cut short"))?;
+        let (inner, rest) = bytes.split_at_checked(len).ok_or(WireError::Unexpected("truncated field"))?;
         let (counts, inside) = level.field(tag);
         *parts += usize::from(counts);
         if *parts > MAX_PARTS {
-            return Err(WireError::Unexpected("a frame of too many parts"));
+            return Err(WireError::Unexpected("too many elements in a frame"));
         }
         if let Some(inside) = inside {
             count(inner, inside, parts)?;

@@ -63,13 +63,13 @@ pub(super) enum DialError {
     Address(String),
     #[error("cannot connect to {url}: {source}")]
     Connect { url: String, source: std::io::Error },
-    #[error("the connection ended before an answer: {0}")]
+    #[error("the connection closed during the handshake: {0}")]
     HungUp(WireError),
-    #[error("it refuses this member: {}", .0.text())]
+    #[error("the peer rejected this member: {}", .0.text())]
     RefusedUs(Refusal),
-    #[error("this member refuses it: {}", .0.text())]
+    #[error("this member rejected the peer: {}", .0.text())]
     Refused(Refusal),
-    #[error("it cannot be remembered: {0}")]
+    #[error("cannot save the peer's incarnation: {0}")]
     Disk(std::io::Error),
     #[error(transparent)]
     Wire(#[from] WireError),
@@ -101,7 +101,7 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         let began = Instant::now();
         let outcome = match target.url(attempt) {
             Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut said).await,
-            None => Err(DialError::Address("no address of it is known".to_owned())),
+            None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
         let Err(error) = outcome else { continue };
         if error.nobody_listens() {
@@ -115,7 +115,7 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         }
         if text != said {
             let member = format_args!("{:x}", target.member.0);
-            tracing::warn!(target: "conclave", %member, ?lane, error = text, "no connection to a member");
+            tracing::warn!(target: "conclave", %member, ?lane, error = text, "cannot connect to peer");
             if matches!(error, DialError::RefusedUs(Refusal::Cluster)) {
                 tracing::error!(
                     target: "conclave", %member,
@@ -149,7 +149,7 @@ async fn connect_and_send(
     };
     let (mut reader, mut write) = open(shell, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
-    tracing::info!(target: "conclave", %member, url, ?lane, "connected to a member");
+    tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
     said.clear();
     outbox.open(lane);
     let open = Open { shell, outbox, lane };
@@ -194,7 +194,8 @@ impl Drop for Open<'_> {
 /// Returns the last address's error. Also fails if no address has the IP version of `local`.
 pub async fn reach(local: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     let Some(local) = local else { return TcpStream::connect((host, port)).await };
-    let mut failed = io::Error::new(ErrorKind::AddrNotAvailable, format!("it has no address to reach from {local}"));
+    let mut failed =
+        io::Error::new(ErrorKind::AddrNotAvailable, format!("the peer has no address reachable from {local}"));
     for address in tokio::net::lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == local.is_ipv4()) {
         let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind((local, 0).into())?;
@@ -306,7 +307,7 @@ async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u6
                         open.outbox.traffic.round_trip(at.elapsed());
                     }
                 }
-                _ => return Err(WireError::Unexpected("a frame that is no pong")),
+                _ => return Err(WireError::Unexpected("expected a pong frame")),
             },
             _ = looks.tick() => {
                 if reader.received() > 0 {

@@ -79,7 +79,7 @@ pub(super) async fn open(
             Ok(listener) => {
                 tokio::task::spawn_local(accept(listener, tls, Rc::clone(&ways), Arc::clone(&strangers)));
             }
-            Err(error) => tracing::error!(target: "conclave", %error, "cannot listen for members"),
+            Err(error) => tracing::error!(target: "conclave", %error, "cannot listen for peers"),
         }
     }
     // An error means that all senders were dropped.

@@ -83,15 +83,13 @@ impl Refusal {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::Protocol => "it speaks another version of the peer protocol",
+            Self::Protocol => "unsupported peer protocol version",
             Self::Cluster => "it belongs to another cluster",
-            Self::Addressee => "it was reached under the address of another member",
-            Self::Itself => "it is this member itself, or a second process under its id",
-            Self::Stranger => "it is no member of the cluster as known here",
-            Self::Incarnation => {
-                "its data folder is not the one under which it is known: its disk was emptied or exchanged"
-            }
-            Self::Malformed => "its hello makes no sense",
+            Self::Addressee => "the address belongs to a different member",
+            Self::Itself => "both ends have the same member ID",
+            Self::Stranger => "not a known member of the cluster",
+            Self::Incarnation => "its data directory was emptied or replaced",
+            Self::Malformed => "invalid handshake",
             Self::Removed => "it was removed from the cluster",
         }
     }
@@ -182,7 +180,7 @@ pub(super) fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known:
     let refusal = match judged {
         Ok(()) => pb::Refusal::None,
         Err(refusal) => {
-            Refusal::ALL.into_iter().find(|(mine, _)| *mine == refusal).expect("the table has every refusal").1
+            Refusal::ALL.into_iter().find(|(mine, _)| *mine == refusal).expect("the table has every rejection reason").1
         }
     };
     pb::HelloReply {

@@ -45,11 +45,11 @@ pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, J
     };
     let reply = tokio::time::timeout(ANSWER_TIMEOUT, asking)
         .await
-        .map_err(|_| format!("{url} does not answer"))?
+        .map_err(|_| format!("{url} does not respond"))?
         .map_err(|error| format!("{url}: {error}"))?;
     let (greeting, refused) = hello::read_reply(&reply, MemberId(0));
     if let Some(refusal) = refused {
-        return Err(format!("{url} refuses: {}", refusal.text()));
+        return Err(format!("{url} rejected the request: {}", refusal.text()));
     }
     let answer = reply.join.map_or(JoinAnswer::Unavailable, answer_in);
     Ok((greeting.cluster, answer))

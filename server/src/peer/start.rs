@@ -178,7 +178,7 @@ impl Shell {
             lanes.iter().for_each(TaskHandle::abort);
             self.transport.forget(gone);
             self.turns.end(gone);
-            tracing::info!(target: "conclave", member = %format_args!("{:x}", gone.0), "not a member any more");
+            tracing::info!(target: "conclave", member = %format_args!("{:x}", gone.0), "peer is no longer a member");
         }
         for (member, urls) in wanted {
             if let Some(dialled) = dialled.get(&member) {
@@ -199,7 +199,7 @@ impl Shell {
         }
         said.insert(member, refusal);
         let member = format_args!("{:x}", member.0);
-        tracing::warn!(target: "conclave", %member, why = refusal.text(), "refused a connection from a member");
+        tracing::warn!(target: "conclave", %member, why = refusal.text(), "rejected peer connection");
     }
 }
 

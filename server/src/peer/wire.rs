@@ -40,13 +40,13 @@ pub enum WireError {
     Closed,
     #[error("a frame of {0} bytes is too long")]
     TooLong(usize),
-    #[error("a frame came damaged: its checksum does not fit")]
+    #[error("frame checksum mismatch")]
     Checksum,
-    #[error("a frame cannot be read: {0}")]
+    #[error("cannot decode a frame: {0}")]
     Malformed(#[from] prost::DecodeError),
-    #[error("it sent what does not belong here: {0}")]
+    #[error("protocol violation: {0}")]
     Unexpected(&'static str),
-    #[error("nothing was heard for too long")]
+    #[error("timed out waiting for data")]
     Silence,
 }
 
@@ -129,7 +129,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             self.more().await?;
         }
         if self.buffer[..MAGIC.len()] != MAGIC {
-            return Err(WireError::Unexpected("not our magic number"));
+            return Err(WireError::Unexpected("wrong magic number"));
         }
         self.buffer.advance(MAGIC.len());
         Ok(())
@@ -152,7 +152,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
 fn kind(payload: Bytes) -> Result<frame::Kind, WireError> {
     count::within_bounds(&payload)?;
-    pb::Frame::decode(payload)?.kind.ok_or(WireError::Unexpected("a frame of no known kind"))
+    pb::Frame::decode(payload)?.kind.ok_or(WireError::Unexpected("unknown frame type"))
 }
 
 /// Appends one frame.
@@ -162,7 +162,7 @@ pub(super) fn put(out: &mut BytesMut, message: &impl prost::Message) {
     let at = out.len();
     out.put_u32_le(u32::try_from(len).expect("a frame is far below 4 GiB"));
     out.put_u32_le(0);
-    message.encode(out).expect("a growing buffer has room");
+    message.encode(out).expect("the buffer grows as needed");
     let crc = crc32c::crc32c(&out[at + HEAD..]);
     out[at + 4..at + HEAD].copy_from_slice(&crc.to_le_bytes());
 }
@@ -207,7 +207,7 @@ fn split(message: Message) -> impl Iterator<Item = Message> {
             && message.kind == MessageKind::Append
         {
             let entries = message.entries.split_off(end);
-            let last = message.entries.last().expect("it was cut behind an entry");
+            let last = message.entries.last().expect("the message was split after an entry");
             let (index, log_term) = (last.index, last.term);
             rest = Some(Message { entries, index, log_term, ..message.clone_head() });
         }

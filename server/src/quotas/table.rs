@@ -99,5 +99,5 @@ pub(super) fn decode(value: &[u8]) -> Option<Quota> {
 }
 
 fn read_quota(value: &[u8]) -> Quota {
-    decode(value).unwrap_or_else(|| engine::fatal("reading the table of quotas", "a value that cannot be read"))
+    decode(value).unwrap_or_else(|| engine::fatal("reading the quota table", "cannot decode a value"))
 }

@@ -28,7 +28,8 @@ pub enum BadFile {
     #[error("{path}: {why}")]
     Broken { path: PathBuf, why: Broken },
     #[error(
-        "{path}: it holds {what}, which this version does not know: restore it with the version that wrote it, or a later one"
+        "{path}: the snapshot contains {what}, which this version does not support: restore it with the version that \
+         wrote it, or a later one"
     )]
     Newer { path: PathBuf, what: String },
     #[error("{path}: {why}")]
@@ -85,7 +86,7 @@ impl ArchiveFile {
         let file = File::open(path).map_err(unread)?;
         let meta = file.metadata().map_err(unread)?;
         if !meta.is_file() {
-            return Err(unread(std::io::Error::other("it is no file")));
+            return Err(unread(std::io::Error::other("not a regular file")));
         }
         let mut opened = Self { path: path.to_owned(), file, bytes: meta.len(), saved: true };
         if bare {
@@ -108,7 +109,7 @@ impl ArchiveFile {
         if self.bytes < tail.len() as u64 {
             return Ok(Err(Broken::Short));
         }
-        let end = -(i64::try_from(tail.len()).expect("some bytes"));
+        let end = -(i64::try_from(tail.len()).expect("the length fits in memory"));
         let read = self.file.seek(SeekFrom::End(end)).and_then(|_| self.file.read_exact(&mut tail));
         read.map_err(|source| self.unread(source))?;
         Ok(Saved::new(self.bytes, &tail))
@@ -140,8 +141,8 @@ impl ArchiveFile {
             if read == 0 {
                 break;
             }
-            let of_archive =
-                usize::try_from((archive_bytes - at.min(archive_bytes)).min(read as u64)).expect("a piece");
+            let of_archive = usize::try_from((archive_bytes - at.min(archive_bytes)).min(read as u64))
+                .expect("the chunk size is bounded");
             sha.update(&piece[..of_archive]);
             at += read as u64;
             let mut blocks = Vec::new();
@@ -210,7 +211,7 @@ impl Summary {
                 Key::Meta(MetaKey::ClusterVersion) => match state::level_of(value) {
                     Some(level) if level <= LEVEL => {}
                     Some(level) => return Err(self.newer(format!("data of feature level {level}"))),
-                    None => return Err(self.newer("an agreement of the members")),
+                    None => return Err(self.newer("a cluster version record")),
                 },
                 _ => {}
             }
@@ -220,11 +221,11 @@ impl Summary {
 
     fn finish(self, meta: ArchiveMeta, digest: String, bytes: u64) -> Result<Held, BadFile> {
         let wrong = |what| BadFile::Inconsistent { path: self.path.clone(), what };
-        let applied = self.applied.as_ref().ok_or_else(|| wrong("it does not say where its state stands"))?;
-        let point = Point::of_value(applied).ok_or_else(|| self.newer("a state that stands otherwise"))?;
+        let applied = self.applied.as_ref().ok_or_else(|| wrong("the applied index is missing"))?;
+        let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
         let says = (point.index, point.term, point.revision, &point.conf_state);
         if says != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
-            return Err(wrong("its head names another state than its records"));
+            return Err(wrong("the header does not match the records"));
         }
         let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");
         Ok(Held {

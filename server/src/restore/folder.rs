@@ -120,7 +120,7 @@ impl Restore {
         let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
         let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
         self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
-        let point = Point::of_view(&state.read_view().view).expect("what was applied is whole");
+        let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");
         let (origin, first) = self.cluster(&source.held, &point)?;
         state.refound(&Founding { members: first.all.clone(), bump: self.bump });
         drop(state);

@@ -33,17 +33,17 @@ pub const MAX_INCREMENT_BYTES: u64 = 2 * crate::types::MAX_ENTRY_BYTES as u64 + 
 /// Why increments are not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum BadIncrement {
-    #[error("an increment cannot be read: {0}")]
+    #[error("cannot read an incremental backup: {0}")]
     Unread(#[from] io::Error),
-    #[error("an increment is truncated or corrupt")]
+    #[error("an incremental backup is truncated or corrupt")]
     Damaged,
-    #[error("an increment was written by a later version: restore it with that one")]
+    #[error("an incremental backup was written by a later version; restore it with that version")]
     Newer,
-    #[error("the increments lack entry {0}")]
+    #[error("the incremental backups lack entry {0}")]
     Gap(LogIndex),
-    #[error("at entry {0} the increments belong to another history than the backup")]
+    #[error("the incremental backups diverge from the full backup at entry {0}")]
     Foreign(LogIndex),
-    #[error("the increments end at revision {0}, before the requested one")]
+    #[error("the incremental backups end at revision {0}, before the requested one")]
     Short(Revision),
 }
 

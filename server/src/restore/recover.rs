@@ -199,7 +199,7 @@ fn apply_to(halted: &mut Halted, last: LogIndex) -> Result<(), RecoverFailed> {
     let mut next = halted.state.applied().0.next();
     while next < end {
         let entries = halted.log.read(next, end, PIECE_BYTES)?;
-        let last = entries.last().expect("the log has the entry in front of its end").index;
+        let last = entries.last().expect("the log contains its last entry").index;
         halted.state.apply(entries.into_iter().map(decode).collect())?;
         next = last.next();
     }

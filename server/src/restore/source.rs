@@ -49,7 +49,9 @@ impl Source {
             return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Archive(archive) });
         }
         if flock(&file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK) {
-            return Err(unread(std::io::Error::other("an etcd runs on it. Stop that first, or take a snapshot of it")));
+            return Err(unread(std::io::Error::other(
+                "etcd is still running on it. Stop etcd first, or take a snapshot",
+            )));
         }
         let unfit = |why| BadFile::Etcd { path: path.to_owned(), why };
         let mut file = EtcdFile::open(file, bare).map_err(unfit)?;
@@ -83,14 +85,18 @@ impl Source {
         let mut state = State::open(engine);
         state.install_begin(self.held.meta.index, self.held.meta.term);
         let again = file.read(progress, &mut |block| {
-            let is_history = |key| fate(&Key::decode(block.family, key).expect("it was judged")) == Fate::History;
+            let is_history =
+                |key| fate(&Key::decode(block.family, key).expect("the source was validated")) == Fate::History;
             let wanted = block.records.iter().filter(|(key, _)| history || !is_history(key));
             state.install_piece(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
             Ok(())
         })?;
         // The installed bytes must be exactly those that were validated.
         if again != self.held {
-            return Err(BadFile::Inconsistent { path: self.path.clone(), what: "it was changed while it was read" });
+            return Err(BadFile::Inconsistent {
+                path: self.path.clone(),
+                what: "the file changed while it was being read",
+            });
         }
         state.install_end();
         Ok(state)

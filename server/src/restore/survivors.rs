@@ -50,7 +50,7 @@ impl fmt::Display for OldPeer {
                 write!(f, "serves cluster {:x} and has {} leader", cluster.0, if *has_leader { "a" } else { "no" })
             }
             PeerState::Listening(url) => write!(f, "accepts connections at {url}"),
-            PeerState::Unreachable => write!(f, "does not answer"),
+            PeerState::Unreachable => write!(f, "does not respond"),
         }
     }
 }

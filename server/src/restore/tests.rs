@@ -542,9 +542,9 @@ fn increments_must_continue_from_their_snapshot() {
     let sound = increment(revision, one(last + 1, 3, 1));
     for (said, until, why) in [
         (&increment(revision, one(last + 2, 3, 1)), Until::End, "lack entry"),
-        (&increment(revision, one(last, 4, 1)), Until::End, "another history"),
-        (&increment(revision + 1, one(last + 1, 3, 1)), Until::End, "another history"),
-        (&admin::LogResponse { header: None, ..sound.clone() }, Until::End, "another history"),
+        (&increment(revision, one(last, 4, 1)), Until::End, "diverge from"),
+        (&increment(revision + 1, one(last + 1, 3, 1)), Until::End, "diverge from"),
+        (&admin::LogResponse { header: None, ..sound.clone() }, Until::End, "diverge from"),
         (&increment(revision, one(last + 1, 3, 99)), Until::End, "later version"),
         (&sound, Until::Revision(Revision(revision + 1)), "end at revision"),
     ] {

@@ -9,10 +9,11 @@ impl Failure {
             code: node::EXIT_IDENTITY,
             cause: "disk-emptied",
             text: format!(
-                "member {by:x} knows this member under the incarnation {known:x}, which its data folder does not have: the \
-                 folder was emptied or exchanged, and with it what this member promised is forgotten. It must not vote \
-                 again under its id. Restore the folder, or remove the member from its cluster and add it under a new \
-                 id. If the cluster never served anything, empty the folders of all its members and start them again"
+                "member {by:x} knows this member under the incarnation {known:x}, which does not match its data \
+                 directory. The directory was emptied or replaced, so this member has lost its votes and cannot \
+                 safely reuse its ID. Restore the directory, or remove the member from its cluster and add it under \
+                 a new id. If the cluster has never stored data, empty the data directories of all members and \
+                 restart them"
             ),
         }
     }
@@ -20,8 +21,8 @@ impl Failure {
     /// A peer reports that this member was removed.
     pub(super) fn removed(member: MemberId, by: MemberId) -> Self {
         let text = format!(
-            "member {:x} says: the member has been permanently removed from the cluster. Its data was kept. Its id {:x} never \
-             comes back: to have this machine in the cluster again, add a member and start it with an empty data folder",
+            "member {:x} reports: the member has been permanently removed from the cluster. Its data was kept. Its \
+             ID {:x} cannot be reused: to rejoin, add a new member and start it with an empty data directory",
             by.0, member.0
         );
         Self { code: node::EXIT_REMOVED, cause: "removed", text }
@@ -40,8 +41,8 @@ impl Failure {
     /// A joining member's ID has already run with a different data directory.
     pub(super) fn taken(member: MemberId) -> Self {
         let text = format!(
-            "the member with these peer URLs, {:x}, has run before with another data folder, and must not run again with \
-             an empty one: what it promised would be forgotten. Restore that folder, or remove the member and add it anew",
+            "member {:x}, which has these peer URLs, has run before with another data directory. Starting with an \
+             empty one would lose its votes and log. Restore that directory, or remove the member and add it again",
             member.0
         );
         Self { code: node::EXIT_IDENTITY, cause: "disk-emptied", text }
@@ -50,8 +51,8 @@ impl Failure {
     /// The cluster has no member with these peer URLs.
     pub(super) fn unexpected(own: &str, members: &str) -> Self {
         let text = format!(
-            "no member of the cluster has the peer URLs {own}: add it first (`etcdctl member add NAME --peer-urls={own}`). \
-             The members are reached at {members}"
+            "no member of the cluster has the peer URLs {own}: add it first (`etcdctl member add NAME \
+             --peer-urls={own}`). The current peer URLs are {members}"
         );
         Self { code: node::EXIT_IDENTITY, cause: "not-a-member", text }
     }

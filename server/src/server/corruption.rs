@@ -58,9 +58,9 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
             code: node::EXIT_IDENTITY,
             cause: "data-corrupt",
             text: format!(
-                "the other members hold another key space than this one at revision {revision} (--feature-gates \
-                 InitialCorruptCheck). Nothing was changed: copy the data folder away, then remove this member from its \
-                 cluster and add it again under a new id"
+                "this member's keys differ from the other members' at revision {revision} (--feature-gates \
+                 InitialCorruptCheck). Nothing was changed. Save a copy of the data directory, then remove this \
+                 member from the cluster and add it again with an empty data directory"
             ),
         }),
     }
@@ -147,7 +147,7 @@ async fn compare(
         let (id, urls, tls) = (member.id, member.peer_urls.clone(), Arc::clone(tls));
         asked.spawn(async move {
             let found = tokio::time::timeout(timeout, ask(&tls, urls, cluster, id, own.revision)).await;
-            (id, found.unwrap_or_else(|_| Err("no answer in time".to_owned())))
+            (id, found.unwrap_or_else(|_| Err("request timed out".to_owned())))
         });
     }
     let mut samples = Vec::new();
@@ -170,7 +170,7 @@ async fn ask(
     member: MemberId,
     revision: Revision,
 ) -> Result<Sample, String> {
-    let mut last = "it has no address".to_owned();
+    let mut last = "the member has no address".to_owned();
     for url in urls {
         match get(tls, &url, revision).await.and_then(|answer| read(&answer, cluster, member, revision)) {
             Ok(sample) => return Ok(sample),
@@ -205,22 +205,22 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str
 }
 
 fn read(answer: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no answer of HTTP")?;
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or("invalid HTTP response")?;
     if !head.starts_with("HTTP/1.1 200") {
         return Err(body.trim().to_owned());
     }
     let found: serde_json::Value = serde_json::from_str(body.trim()).map_err(|error| error.to_string())?;
     let id = |field: &str| found[field].as_str().and_then(|text| u64::from_str_radix(text, 16).ok());
     if (id("cluster_id"), id("member_id")) != (Some(cluster), Some(member.0)) {
-        return Err("another member answered".to_owned());
+        return Err("a different member responded".to_owned());
     }
     if found["hash_revision"].as_i64() != Some(revision.0) {
-        return Err("a hash of another revision".to_owned());
+        return Err("the hash is for a different revision".to_owned());
     }
     let hash = found["hash"].as_u64().and_then(|hash| u32::try_from(hash).ok());
     match (hash, found["compact_revision"].as_i64()) {
         (Some(hash), Some(compacted)) => Ok(Sample { hash, compacted: Revision(compacted) }),
-        _ => Err("no hash".to_owned()),
+        _ => Err("the response has no hash".to_owned()),
     }
 }
 
@@ -239,8 +239,8 @@ mod tests {
             )
         };
         assert_eq!(answer("200 OK", &body("cd", 7)), Ok(Sample { hash: 5, compacted: Revision(-1) }));
-        assert_eq!(answer("200 OK", &body("ce", 7)), Err("another member answered".to_owned()));
-        assert_eq!(answer("200 OK", &body("cd", 8)), Err("a hash of another revision".to_owned()));
+        assert_eq!(answer("200 OK", &body("ce", 7)), Err("a different member responded".to_owned()));
+        assert_eq!(answer("200 OK", &body("cd", 8)), Err("the hash is for a different revision".to_owned()));
         assert_eq!(answer("400 Bad Request", "it is a future revision\n"), Err("it is a future revision".to_owned()));
         assert!(answer("200 OK", "{}").is_err() && read("nonsense", 1, MemberId(1), Revision(1)).is_err());
     }

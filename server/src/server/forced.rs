@@ -45,8 +45,8 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
 pub(super) fn memory(config: &Config) -> Result<(), Failure> {
     if config.forced.no_sync {
         tracing::warn!(
-            "--unsafe-no-fsync: nothing waits for the disk. A power cut or a crash of the machine LOSES ACKNOWLEDGED WRITES and \
-             may leave a member that does not start"
+            "--unsafe-no-fsync: writes are not synced to disk. A power cut or a crash of the machine LOSES \
+             ACKNOWLEDGED WRITES and may leave a member that does not start"
         );
     }
     if config.forced.lock_memory {

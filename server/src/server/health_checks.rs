@@ -84,7 +84,11 @@ fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     let found = state::query(&range).and_then(|query| state::range_reply(&view.view, view.position, &query));
     let found = found.expect("the present state can be read");
     if found.more {
-        tracing::warn!(made = MAX_CHECKS, asked = found.count, "more health checks are asked for than are made");
+        tracing::warn!(
+            made = MAX_CHECKS,
+            asked = found.count,
+            "too many health checks; ignoring those above the limit"
+        );
     }
     found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect()
 }
@@ -95,7 +99,7 @@ async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<
     let (probe, publication) = match Probe::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
         Ok(check) => check,
         Err(why) => {
-            tracing::warn!(key, why, "a health check cannot be made");
+            tracing::warn!(key, why, "cannot run health check");
             return;
         }
     };
@@ -105,8 +109,8 @@ async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<
         let outcome = probe.ask(&allowed).await;
         if was != Some(outcome.is_ok()) {
             match &outcome {
-                Ok(()) => tracing::info!(key, "a health check passes"),
-                Err(why) => tracing::warn!(key, why, "a health check fails"),
+                Ok(()) => tracing::info!(key, "health check passed"),
+                Err(why) => tracing::warn!(key, why, "health check failed"),
             }
             was = Some(outcome.is_ok());
         }

@@ -133,7 +133,7 @@ async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
             Greeted::Waiting(_) => {}
         }
         tokio::select! {
-                    changed = greeted.changed() => changed.map_err(|_| "the thread of peers is gone".to_owned())?,
+                    changed = greeted.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
                     signal = ends.next() => {
                         tracing::info!(signal, "stopping before the first start was finished");
                         return Ok(false);
@@ -176,7 +176,7 @@ pub(super) async fn cast_out(peers: &Peers) -> Failure {
 /// Logs why a removed member is still running.
 pub(super) async fn say_removed(me: MemberId, mut roster: watch::Receiver<Roster>) {
     if roster.wait_for(|roster| roster.removed.contains(&me)).await.is_ok() {
-        tracing::info!("this member was removed; it ends as soon as a member that stays says that it knows");
+        tracing::info!("this member was removed; exiting once a remaining member confirms the removal");
     }
 }
 
@@ -186,7 +186,7 @@ pub(super) async fn note(folder: std::path::PathBuf, cluster: ClusterId, mut ros
     while roster.changed().await.is_ok() {
         let (io, now) = (RealIo::new(&folder), roster.borrow_and_update().clone());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || note_members(&io, cluster, &now)).await {
-            tracing::warn!(%error, "cannot note where the other members are");
+            tracing::warn!(%error, "cannot save peer addresses");
         }
     }
 }
@@ -216,15 +216,15 @@ pub(super) async fn join(
         let answer = tokio::select! {
             answer = peer::ask(tls, url, &question) => answer,
             signal = ends.next() => {
-                tracing::info!(signal, "stopping before a cluster let this member in");
+                tracing::info!(signal, "stopping before this member joined a cluster");
                 return Ok(None);
             }
         };
         let why = match answer {
             Ok((theirs, _)) if cluster.is_some_and(|ours| ours != theirs) => {
                 return Err(Failure::refused(format!(
-                    "the data folder was made for a member of cluster {:x}, and {url} is of cluster {:x}. Nothing was \
-                     touched",
+                    "the data directory belongs to cluster {:x}, but {url} belongs to cluster {:x}. Nothing was \
+                     changed",
                     cluster.map_or(0, |cluster| cluster.0),
                     theirs.0
                 )));
@@ -249,12 +249,12 @@ pub(super) async fn join(
                 let all: Vec<_> = members.iter().flat_map(|(_, urls)| urls.clone()).collect();
                 return Err(Failure::unexpected(&own.join(","), &all.join(",")));
             }
-            Ok((_, JoinAnswer::Unavailable)) => format!("{url} cannot say now which member this is"),
+            Ok((_, JoinAnswer::Unavailable)) => format!("{url} cannot determine this member's ID yet"),
             Err(why) => why,
         };
         failures += 1;
         if why != said {
-            tracing::warn!(target: "conclave", why, "waits to be let into the cluster");
+            tracing::warn!(target: "conclave", why, "waiting to join the cluster");
             said = why;
         }
         tokio::time::sleep(ASK_AGAIN).await;
@@ -278,7 +278,7 @@ fn whom_to_ask(config: &Config) -> Result<Vec<String>, Failure> {
         }
     };
     if asked.is_empty() {
-        return Err(Failure::from("--initial-cluster names no other member that could let this one in".to_owned()));
+        return Err(Failure::from("--initial-cluster names no other member to join through".to_owned()));
     }
     Ok(asked)
 }
@@ -305,7 +305,8 @@ fn as_the_start_line_says(config: &Config, members: &[(MemberId, Vec<String>)]) 
     }
     let list = |all: &[Vec<String>]| all.iter().map(|urls| urls.join("+")).collect::<Vec<_>>().join(", ");
     Err(Failure::from(format!(
-        "--initial-cluster names members at {}, and the cluster has members at {}: give it what `member add` printed",
+        "--initial-cluster names members at {}, but the cluster has members at {}: use the value that `member add` \
+         printed",
         list(&named),
         list(&there)
     )))

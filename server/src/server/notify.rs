@@ -6,7 +6,7 @@ use std::{env, io, os::unix::net::UnixDatagram};
 pub(super) fn ready() {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(path.as_encoded_bytes()) {
-        tracing::warn!(error = %error, "cannot tell systemd that the member is ready");
+        tracing::warn!(error = %error, "cannot notify systemd that the member is ready");
     }
 }
 

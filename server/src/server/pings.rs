@@ -255,7 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
 
 fn goaway(newest_call: u32) -> Vec<u8> {
     let length = 8 + WORDS.len();
-    let mut frame = vec![0, 0, u8::try_from(length).expect("a few bytes"), GOAWAY, 0, 0, 0, 0, 0];
+    let mut frame = vec![0, 0, u8::try_from(length).expect("the length is small"), GOAWAY, 0, 0, 0, 0, 0];
     frame.extend(newest_call.to_be_bytes());
     frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
     frame.extend(WORDS);

@@ -132,7 +132,8 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
         found.retain(|(_, url)| url.tls || *insecure_discovery);
         if found.is_empty() {
             return Err(format!(
-                "the SRV records of {discovery_srv} name members without TLS only: --insecure-discovery takes them"
+                "the SRV records of {discovery_srv} list only members without TLS; set --insecure-discovery to use \
+                 them"
             ));
         }
         return Ok(found);
@@ -160,7 +161,7 @@ async fn vouched_for(found: Vec<(u16, Url)>, domain: &str, authorities: &Path) -
         match shown.await {
             Ok(Ok(_)) => good.push((priority, url)),
             Ok(Err(error)) => tracing::warn!(endpoint = %url, %error, "failed to validate a discovered endpoint"),
-            Err(_) => tracing::warn!(endpoint = %url, "a discovered endpoint does not answer"),
+            Err(_) => tracing::warn!(endpoint = %url, "a discovered endpoint does not respond"),
         }
     }
     if good.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(good) }

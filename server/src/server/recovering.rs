@@ -86,7 +86,7 @@ pub(super) async fn recover(
                     }
                 }
             }
-            .map_err(|_| Failure::from("recovering panicked".to_owned()))
+            .map_err(|_| Failure::from("the recovery task panicked".to_owned()))
         })
         .await?;
     done.send_replace(true);

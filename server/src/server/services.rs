@@ -87,8 +87,8 @@ fn mode(mode: &config::Mode) -> Mode {
         config::Mode::Resume { cluster, member } => Mode::Resume {
             cluster: cluster.map(ClusterId),
             member: member.map(MemberId),
-            on_nothing: "--resume goes on with a member that ran before and makes none: restore the folder, or remove the \
-                         member from its cluster and add another one",
+            on_nothing: "--resume requires an existing member: restore the directory, or remove the member from its \
+                 cluster and add a new one",
         },
     }
 }

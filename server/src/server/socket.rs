@@ -181,7 +181,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
 fn bind_file(path: &Path) -> io::Result<UnixListener> {
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is another file, which is no socket"));
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket"));
         }
         Ok(_) if UnixStream::connect(path).is_ok() => return Err(io::ErrorKind::AddrInUse.into()),
         Ok(_) => fs::remove_file(path)?,
@@ -262,7 +262,7 @@ mod tests {
         let endpoint = Endpoint::parse(&format!("unix://{}", path.display())).unwrap();
         let refused = || bind(&endpoint, "x", false).err().unwrap();
         fs::write(&path, "mine").unwrap();
-        assert!(refused().contains("there is another file"), "{}", refused());
+        assert!(refused().contains("is not a socket"), "{}", refused());
         fs::remove_file(&path).unwrap();
         let socket = bind(&endpoint, "x", false).unwrap();
         assert!(refused().contains("(--x)"), "somebody listens: {}", refused());

@@ -123,7 +123,7 @@ impl Checker {
                     return Err(Broken::End);
                 }
                 let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {
-                    unreachable!("only called while blocks are waited for")
+                    unreachable!("only called while blocks are expected")
                 };
                 self.waits_for = Next::Nothing(meta);
             }

@@ -48,21 +48,21 @@ const COUNTS: usize = 8 * Family::ALL.len();
 /// Why a snapshot is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    #[error("it is not an archive")]
+    #[error("not a Conclave snapshot")]
     NotOne,
-    #[error("it has version {0}, and this program reads those up to {VERSION}")]
+    #[error("the snapshot has format version {0}, but this program supports versions up to {VERSION}")]
     Version(u32),
-    #[error("a checksum is wrong at byte {0}")]
+    #[error("checksum mismatch at byte {0}")]
     Checksum(u64),
-    #[error("a block at byte {0} does not hold what its head says")]
+    #[error("the block at byte {0} does not match its header")]
     Block(u64),
-    #[error("its records are not in order at byte {0}")]
+    #[error("records are out of order at byte {0}")]
     Order(u64),
-    #[error("its end does not fit what is in front of it")]
+    #[error("the trailer does not match the contents")]
     End,
-    #[error("it is not the archive that was announced")]
+    #[error("the snapshot differs from the announced one")]
     Another,
-    #[error("it ends too early")]
+    #[error("unexpected end of file")]
     Short,
 }
 

@@ -69,7 +69,7 @@ impl State {
         };
         let mark = view.get(&Key::Meta(MetaKey::Resume)).map(|value| {
             Mark::decode(&value).filter(|mark| mark.index == settled.applied.next()).unwrap_or_else(|| {
-                engine::fatal("reading the resume mark", "it cannot be read or is not the next entry's")
+                engine::fatal("reading the resume point", "the value is corrupt or does not belong to the next entry")
             })
         });
         let raised = if mutants::is(Mutant::AlarmForgotten) { Raised::default() } else { Raised::read(&view) };
@@ -165,7 +165,7 @@ impl State {
 
     /// Like [`State::apply`], but calls `halfway` just before the last engine write.
     pub fn apply_with(&mut self, entries: Vec<Committed>, halfway: fn()) -> Result<Vec<Applied>, Stop> {
-        assert!(self.installing.is_none(), "nothing is applied while another state is on its way");
+        assert!(self.installing.is_none(), "no entry is applied during a snapshot installation");
         let mut writer = self.writer();
         let mut done = Vec::with_capacity(entries.len());
         for committed in entries {
@@ -291,7 +291,7 @@ impl State {
         };
         // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
         if let Err(error) = admission::refuse(self.raised, kind) {
-            assert!(mark.is_none(), "an entry of which pieces were written was let in");
+            assert!(mark.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);
             return;
         }
@@ -300,7 +300,7 @@ impl State {
             None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
         };
         applied.reply = command::apply(&mut work, kind, terms);
-        assert!(applied.reply.is_ok() || !work.has_changed(), "what failed has changed nothing");
+        assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
         if matches!(kind, entry::command::Kind::Alarm(_)) {
             self.raised = Raised::read(work.read());
         }
@@ -392,9 +392,6 @@ impl State {
 
 fn decode_settled(value: &Bytes) -> Settled {
     Settled::decode(value).unwrap_or_else(|| {
-        engine::fatal(
-            "reading the applied index",
-            "its value is broken, or was written by a newer version of this program",
-        )
+        engine::fatal("reading the applied index", "the value is corrupt, or was written by a newer version")
     })
 }

@@ -76,7 +76,7 @@ impl State {
     /// # Panics
     /// Panics if `index` is already applied: the state never moves backwards.
     pub fn install_begin(&mut self, index: LogIndex, term: Term) {
-        assert!(index > self.settled.applied, "a state is only exchanged for a later one");
+        assert!(index > self.settled.applied, "an installed snapshot is newer than the current state");
         self.installing = Some(Installing { index, term, applied: None, store: self.engine.replacement() });
     }
 
@@ -85,9 +85,9 @@ impl State {
     /// # Panics
     /// Panics if no install is in progress or a record is invalid. Records are validated on receipt.
     pub fn install_piece<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
-        let Installing { applied, store, .. } = self.installing.as_mut().expect("a piece follows a beginning");
+        let Installing { applied, store, .. } = self.installing.as_mut().expect("an installation is in progress");
         for (family, key, value) in records {
-            let key = Key::decode(family, key).expect("an archive was checked before it is put in");
+            let key = Key::decode(family, key).expect("the snapshot was validated before installation");
             if key == Key::Meta(MetaKey::Applied) {
                 *applied = Some(value.clone());
             }
@@ -100,10 +100,11 @@ impl State {
     /// # Panics
     /// Panics if the installed state is not the one announced.
     pub fn install_end(&mut self) -> Arc<ReadView> {
-        let Installing { index, term, applied, store } = self.installing.take().expect("an end follows a beginning");
-        let value = applied.expect("an archive was found whole before it is put in");
-        let settled = Settled::decode(&value).expect("an archive was checked before it is put in");
-        assert_eq!((settled.applied, settled.term), (index, term), "the archive is the one that was begun");
+        let Installing { index, term, applied, store } =
+            self.installing.take().expect("an installation is in progress");
+        let value = applied.expect("the snapshot was verified as complete before installation");
+        let settled = Settled::decode(&value).expect("the snapshot was validated before installation");
+        assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");
         self.engine.replace(store);
         self.mark = None;
         self.settled = settled;

@@ -51,7 +51,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
                 }
                 Change::Voter(MemberId(r.id))
             }
-            _ => unreachable!("only what changes the membership comes here"),
+            _ => unreachable!("only membership commands reach this function"),
         };
         let before = configuration(work);
         // The leader proposes one change at a time, and none during a joint configuration.
@@ -65,7 +65,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
 
 fn configuration(work: &Work<'_>) -> Configuration {
     Configuration::decode(work.conf_state())
-        .unwrap_or_else(|| engine::fatal("reading raft's membership", "its value is broken"))
+        .unwrap_or_else(|| engine::fatal("reading the Raft configuration", "the value is corrupt"))
 }
 
 fn find(members: &[Member], id: u64) -> Result<&Member, Error> {

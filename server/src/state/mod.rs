@@ -237,8 +237,6 @@ pub enum Stop {
          version that the other members run"
     )]
     UnknownCommand { index: LogIndex },
-    #[error(
-        "log entry {index} came after entry {applied}: what lies between is missing, and applying on would lose it"
-    )]
+    #[error("log entry {index} follows entry {applied}: the entries in between are missing, so it cannot be applied")]
     Hole { applied: LogIndex, index: LogIndex },
 }

@@ -93,7 +93,7 @@ impl State {
     /// Panics if the state is incomplete or the revision is too large ([`Founding::position`]).
     pub fn refound(&mut self, founding: &Founding) {
         let whole = self.mark.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
-        assert!(whole, "only a whole state founds a cluster");
+        assert!(whole, "a new cluster starts from a fully applied state");
         let mut founders: Vec<_> = founding.members.iter().map(Member::address).collect();
         founders.sort_unstable();
         // Compare only IDs, because a retry may have found different addresses.
@@ -103,7 +103,7 @@ impl State {
             return;
         }
         self.renew_leases();
-        let position = founding.position(self.settled.position).expect("it was asked before");
+        let position = founding.position(self.settled.position).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
         let settled = Settled { position, conf_state, ..self.settled.clone() };
 

@@ -53,7 +53,7 @@ pub fn read_txn(
     let ranges = || {
         branch(r, succeeded).iter().map(|op| match &op.request {
             Some(Request::RequestRange(range)) => range,
-            _ => unreachable!("the caller has asked whether the txn only reads"),
+            _ => unreachable!("the caller checked that the transaction is read-only"),
         })
     };
     // If the oldest revision survives compaction during the read, so do the others.
@@ -83,7 +83,7 @@ pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest) -> Result<pb::TxnRe
 
 /// Executes the chosen branches. As in etcd, a nested response has an empty header.
 fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> pb::TxnResponse {
-    let succeeded = *path.next().expect("each txn that is entered has its answer");
+    let succeeded = *path.next().expect("each nested transaction has a response");
     let responses = branch(txn, succeeded)
         .iter()
         .map(|op| {
@@ -133,7 +133,7 @@ struct Check<'a, R> {
 
 impl<'a, R: Read> Check<'a, R> {
     fn ops(&mut self, txn: &'a pb::TxnRequest) -> Result<(), Error> {
-        let held = *self.path.next().expect("each txn that is entered has its answer");
+        let held = *self.path.next().expect("each nested transaction has a response");
         for op in branch(txn, held) {
             match &op.request {
                 Some(Request::RequestRange(r)) => self.range(r)?,

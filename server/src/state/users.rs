@@ -24,7 +24,7 @@ pub(super) fn change(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
             Kind::RoleDelete(r) => auth::delete_role(batch, &r.role)?,
             Kind::RoleGrantPermission(r) => auth::grant_permission(batch, &r.name, r.perm.as_ref())?,
             Kind::RoleRevokePermission(r) => auth::revoke_permission(batch, &r.role, &r.key, &r.range_end)?,
-            _ => unreachable!("only what changes users and roles comes here"),
+            _ => unreachable!("only user and role commands reach this function"),
         }
     }
     work.end_op();

@@ -185,7 +185,11 @@ impl<'w> Work<'w> {
 
     /// Resumes an entry that a crash left partially written.
     pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, mark: Mark) -> Self {
-        assert_eq!(mark.revision, settled.position.revision.next(), "an entry in pieces makes the next revision");
+        assert_eq!(
+            mark.revision,
+            settled.position.revision.next(),
+            "an entry applied in chunks creates the next revision"
+        );
         // Events from before the crash are no longer in memory.
         let events = Gathered::for_whom(writer.watched && mark.sub.0 == 0);
         Self {
@@ -364,7 +368,7 @@ impl<'w> Work<'w> {
             self.events.add(changes.take(), self.writer.limits.events_bytes);
             self.detach(&kvs);
             for ((id, _), kv) in rest.iter().zip(&kvs) {
-                assert_eq!(kv.lease, id.0, "a key on a lease names another, or none");
+                assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
             }
             rest = &rest[kvs.len()..];
             self.cut_if_full();

@@ -48,7 +48,7 @@ impl File {
         let mut bytes = Vec::new();
         let file = fs::File::open(&self.path).map_err(|error| self.fail(error))?;
         let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(|error| self.fail(error))?;
-        if read as u64 > MAX_BYTES { Err(self.fail("it is larger than 16 MiB")) } else { Ok(bytes) }
+        if read as u64 > MAX_BYTES { Err(self.fail("the file is larger than 16 MiB")) } else { Ok(bytes) }
     }
 
     /// The content without byte order marks, indentation and trailing white space.
@@ -61,7 +61,7 @@ impl File {
     fn private_key(&self, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, String> {
         let (_, bytes) = der::pem(&self.pem_text()?, "PRIVATE KEY")
             .filter(|(label, _)| !label.starts_with("ENCRYPTED"))
-            .ok_or_else(|| self.fail("it holds no private key in PEM form, or an encrypted one"))?;
+            .ok_or_else(|| self.fail("the file has no private key in PEM form, or the key is encrypted"))?;
         let key = PrivateKeyDer::try_from(bytes.clone()).ok();
         key.and_then(|key| provider.key_provider.load_private_key(key).ok())
             .or_else(|| Some(Arc::new(ecdsa::PrivateKey::from_der(&bytes)?)))
@@ -72,7 +72,7 @@ impl File {
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
         let found = found.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
-        if found.is_empty() { Err(self.fail("it holds no certificate in PEM form")) } else { Ok(found) }
+        if found.is_empty() { Err(self.fail("the file has no certificate in PEM form")) } else { Ok(found) }
     }
 
     /// Returns the certificate's common name, if any.
@@ -119,7 +119,7 @@ impl Pair {
         let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
         CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => self.key.fail(format!(
-                "it is not the key of {} {}",
+                "the key does not match {} {}",
                 self.certificate.flag,
                 self.certificate.path.display()
             )),

@@ -48,7 +48,7 @@ impl Judge {
 
     /// Checks the allowed names and revocation, and returns the chain's identity.
     pub(super) fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
-        let first = chain.first().ok_or("an empty chain of certificates")?;
+        let first = chain.first().ok_or("empty certificate chain")?;
         let facts = Facts::read(first)?;
         if facts.has_weak_key {
             self.weak_key_warning.call_once(|| facts.warn_of_weak_key());

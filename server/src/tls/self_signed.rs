@@ -33,7 +33,7 @@ pub fn make(folder: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, P
         move |error: std::io::Error| format!("cannot write {path}: {error}")
     };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed(folder))?;
-    let (pem, secret) = signed(hosts, years).map_err(|error| format!("cannot make a certificate: {error}"))?;
+    let (pem, secret) = signed(hosts, years).map_err(|error| format!("cannot generate a certificate: {error}"))?;
     // Write the key first. After a crash in between, the next start finds no valid certificate and regenerates both.
     write(&key, &secret).map_err(failed(&key))?;
     write(&certificate, &pem).map_err(failed(&certificate))?;
@@ -46,7 +46,7 @@ fn signed(hosts: Vec<String>, years: u64) -> Result<(String, String), rcgen::Err
     let now = SystemTime::now();
     // Backdate to tolerate clock skew.
     params.not_before = (now - Duration::from_secs(60)).into();
-    params.not_after = (now + YEAR * u32::try_from(years.min(MOST_YEARS)).expect("the bound is small")).into();
+    params.not_after = (now + YEAR * u32::try_from(years.min(MOST_YEARS)).expect("the value was range-checked")).into();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "conclave");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

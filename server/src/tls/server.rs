@@ -47,7 +47,7 @@ pub struct Server {
 pub enum Refused {
     #[error("{0}")]
     Handshake(#[from] io::Error),
-    #[error("the handshake took too long")]
+    #[error("the handshake timed out")]
     Silence,
     #[error("{0}")]
     Certificate(String),

@@ -84,8 +84,8 @@ impl Exporter {
             let server = format!("http://{}", self.address);
             let call = timeout(CALL, unary::call(connecting, CONNECT, &server, "", PATH, &request));
             let answer = tokio::select! {
-                answer = call => answer.unwrap_or_else(|_| Err("no answer in time".to_owned())),
-                () = out_of_time(self.ends.clone()) => Err("no answer before the member's end".to_owned()),
+                answer = call => answer.unwrap_or_else(|_| Err("request timed out".to_owned())),
+                () = out_of_time(self.ends.clone()) => Err("no response before shutdown".to_owned()),
             };
             let why = match answer {
                 Ok(reply) => return self.sent(&reply),
@@ -113,15 +113,11 @@ impl Exporter {
         let dropped = self.dropped.fetch_add(u64::try_from(rejected).unwrap_or(0), Relaxed);
         let dropped = dropped + u64::try_from(rejected).unwrap_or(0);
         if dropped > self.told {
-            tracing::warn!(
-                collector = self.address,
-                spans = dropped - self.told,
-                "traces lack spans that were dropped"
-            );
+            tracing::warn!(collector = self.address, spans = dropped - self.told, "dropped trace spans");
             self.told = dropped;
         }
         if std::mem::take(&mut self.failing) {
-            tracing::info!(collector = self.address, "traces are sent again");
+            tracing::info!(collector = self.address, "trace export resumed");
         }
     }
 }

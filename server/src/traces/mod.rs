@@ -119,7 +119,7 @@ impl Traces {
     }
 
     fn samples(&self, trace_id: [u8; 16]) -> bool {
-        let (_, random) = trace_id.split_last_chunk().expect("16 bytes have 8 last ones");
+        let (_, random) = trace_id.split_last_chunk().expect("a trace ID has 16 bytes");
         u64::from_be_bytes(*random) >> 1 < self.bound
     }
 }

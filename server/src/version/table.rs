@@ -32,7 +32,7 @@ pub fn members(read: &impl Read) -> Vec<(MemberId, Able)> {
     let mut cursor = read.scan(Family::Meta, Key::MEMBER_VERSIONS, None);
     while cursor.valid() && cursor.key().starts_with(Key::MEMBER_VERSIONS) {
         let Ok(Key::MemberVersion(member)) = Key::decode(Family::Meta, cursor.key()) else {
-            engine::fatal("reading the table of versions", "a key that is no member's")
+            engine::fatal("reading the version table", "invalid member ID key")
         };
         found.push((member, read_able(member, cursor.value())));
         cursor.next();
@@ -48,16 +48,13 @@ pub fn put_cluster(batch: &mut Batch, agreed: &Agreed) {
 pub fn cluster(read: &impl Read) -> Agreed {
     let Some(value) = read.get(&Key::Meta(MetaKey::ClusterVersion)) else { return Agreed::FIRST };
     decode_agreed(&value).unwrap_or_else(|| {
-        engine::fatal(
-            "reading the version of the cluster",
-            "its value is broken, or was written by a newer version of this program",
-        )
+        engine::fatal("reading the version of the cluster", "the value is corrupt, or was written by a newer version")
     })
 }
 
 fn read_able(member: MemberId, value: &[u8]) -> Able {
     decode_able(value).unwrap_or_else(|| {
-        engine::fatal("reading the table of versions", format!("the value of member {:x} cannot be read", member.0))
+        engine::fatal("reading the version table", format!("the value of member {:x} cannot be read", member.0))
     })
 }
 
@@ -108,7 +105,7 @@ fn take(rest: &mut &[u8]) -> Option<u32> {
     u32::try_from(decode_varint(rest).ok()?).ok()
 }
 
-#[expect(clippy::option_option, reason = "the value may be broken, and what it says may be that there is none")]
+#[expect(clippy::option_option, reason = "distinguishes a corrupt value from an absent one")]
 fn take_version(rest: &mut &[u8]) -> Option<Option<Version>> {
     let (&there, after) = rest.split_first()?;
     *rest = after;

@@ -82,7 +82,7 @@ pub(super) struct Groups {
 impl Groups {
     /// Adds a watcher to the group for `wish`, creating the group if needed.
     pub(super) fn join(&mut self, wish: Wish) -> GroupId {
-        let first = wish.ranges.first().expect("a watcher asks for at least one range");
+        let first = wish.ranges.first().expect("a watcher has at least one range");
         let known = match self.at(first) {
             Some(ids) => ids.clone(),
             None => Vec::new(),
@@ -186,8 +186,8 @@ impl Groups {
 
     /// Unsyncs and returns the stream's watchers in this group, starting at index `from`.
     pub(super) fn unsync_rest(&mut self, id: GroupId, stream: StreamId, from: usize) -> Vec<Member> {
-        let synced = &mut self.slab[id].as_mut().expect("the group was just looked at").synced;
-        let members = synced.get_mut(&stream).expect("the stream was just looked at");
+        let synced = &mut self.slab[id].as_mut().expect("the group was just found").synced;
+        let members = synced.get_mut(&stream).expect("the stream was just found");
         let rest = members.ids.split_off(from);
         if members.ids.is_empty() {
             synced.remove(&stream);
@@ -255,11 +255,11 @@ impl Groups {
     }
 
     pub(super) fn group(&self, id: GroupId) -> &Group {
-        self.slab[id].as_ref().expect("a group that is asked for exists")
+        self.slab[id].as_ref().expect("the requested group exists")
     }
 
     pub(super) fn group_mut(&mut self, id: GroupId) -> &mut Group {
-        self.slab[id].as_mut().expect("a group that is asked for exists")
+        self.slab[id].as_mut().expect("the requested group exists")
     }
 
     fn at(&mut self, range: &KeyRange) -> Option<&mut Vec<GroupId>> {

@@ -272,7 +272,7 @@ impl Hub {
 
     /// Marks a watcher as lagging from `next`. It must not be in any other list.
     pub(super) fn lag(&mut self, id: StreamId, group: GroupId, next: Revision, member: Member) {
-        debug_assert!(next <= self.revision, "who needs only what is to come does not lag");
+        debug_assert!(next <= self.revision, "a watcher that starts at a future revision does not lag");
         let Member { watch_id, told } = member;
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         stream.watchers.insert(watch_id, Watcher::Lagging { group, next, told });
@@ -312,7 +312,7 @@ impl Hub {
             return false;
         }
         self.end(id, watch_id);
-        let stream = self.streams.get_mut(&id).expect("it was just there");
+        let stream = self.streams.get_mut(&id).expect("the entry was just found");
         stream.watchers.remove(&watch_id);
         stream.outbox.crowd().leave();
         self.watchers -= 1;
@@ -352,7 +352,7 @@ impl Hub {
         for watch_id in ids {
             self.remove(id, watch_id);
         }
-        let stream = self.streams.remove(&id).expect("it was just there");
+        let stream = self.streams.remove(&id).expect("the entry was just found");
         self.ticks.remove(&(stream.due_ms, id));
         // Notify the stream's task, in case the hub initiated the close.
         stream.outbox.close();
@@ -380,7 +380,7 @@ impl Hub {
     pub(super) fn hold(&mut self, id: StreamId, back: VecDeque<Frame>) {
         let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
         if !stream.is_free() {
-            assert!(back.is_empty(), "what waits already would be lost");
+            assert!(back.is_empty(), "pending frames would be lost");
             return;
         }
         stream.flow = Flow::Held { back };

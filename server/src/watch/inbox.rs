@@ -161,7 +161,7 @@ impl Inbox {
 
     /// Moves at most `max` arrivals into `into`. Returns true if more remain.
     pub(super) fn take(&self, max: usize, into: &mut Vec<Arrival>) -> bool {
-        assert!(into.is_empty(), "what was taken before must have been dealt with");
+        assert!(into.is_empty(), "the previous batch must be processed first");
         let mut inner = self.lock();
         let count = inner.queue.len().min(max);
         for arrival in inner.queue.drain(..count) {

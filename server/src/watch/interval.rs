@@ -95,7 +95,7 @@ impl<T> IntervalMap<T> {
     pub(super) fn remove(&mut self, interval: &Interval) -> Option<T> {
         let (root, removed) = self.cut(self.root, interval);
         self.root = root;
-        let node = self.nodes[removed? as usize].take().expect("a place in the tree holds a node");
+        let node = self.nodes[removed? as usize].take().expect("a tree index refers to a node");
         self.free.push(removed?);
         Some(node.value)
     }
@@ -214,11 +214,11 @@ impl<T> IntervalMap<T> {
     }
 
     fn node(&self, at: Place) -> &Node<T> {
-        self.nodes[at as usize].as_ref().expect("a place in the tree holds a node")
+        self.nodes[at as usize].as_ref().expect("a tree index refers to a node")
     }
 
     fn node_mut(&mut self, at: Place) -> &mut Node<T> {
-        self.nodes[at as usize].as_mut().expect("a place in the tree holds a node")
+        self.nodes[at as usize].as_mut().expect("a tree index refers to a node")
     }
 }
 

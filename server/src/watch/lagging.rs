@@ -68,7 +68,7 @@ impl Hub {
     /// Serves one batch to the watchers that lag most, excluding those of held streams.
     pub(super) fn catch_up(&mut self, past: &dyn Fn() -> Past) {
         let now = past();
-        assert!(now.position.revision >= self.revision, "apply makes a view known before it publishes");
+        assert!(now.position.revision >= self.revision, "apply publishes the view before its changes");
         self.end_compacted(now.position.compacted);
         let Some((from, ..)) = self.behind.first().copied() else { return };
         let compacted = now.position.compacted;
@@ -129,7 +129,7 @@ impl Hub {
                 Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
                     served.entry((*group, *next)).or_default().push((*id, *watch_id));
                 }
-                other => panic!("a watcher listed behind at {next} is {other:?}"),
+                other => panic!("a watcher listed as lagging at {next} is {other:?}"),
             }
         }
         served

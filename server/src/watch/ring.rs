@@ -28,7 +28,7 @@ impl Ring {
         self.runs.push_back((revision, changes, bytes));
         self.bytes += bytes;
         while self.bytes > self.max_bytes {
-            let (.., bytes) = self.runs.pop_front().expect("bytes are counted only for what is held");
+            let (.., bytes) = self.runs.pop_front().expect("a ring with a nonzero size is not empty");
             self.bytes -= bytes;
         }
     }

@@ -81,7 +81,7 @@ const AWAY: usize = 1_000;
 const SHORT: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
 const SHORT_SEGMENTS: [&str; 2] = ["--log-segment-bytes=32768", "--max-request-bytes=16384"];
 /// The message logged after a snapshot is installed.
-const INSTALLED: &str = "the state is that of another member";
+const INSTALLED: &str = "installed snapshot";
 /// Responses to wait for after a fault, so that the history contains successes.
 const BREATH: usize = 40;
 

@@ -188,7 +188,7 @@ pub async fn round(plan: &Plan) -> Result<Report> {
     }
     for member in &cluster.members {
         let log = std::fs::read_to_string(member.log.as_ref().context("logs are kept")?)?;
-        report.torn_logs += log.matches("cut what was not finished").count();
+        report.torn_logs += log.matches("truncated incomplete write").count();
     }
     Ok(report)
 }

@@ -80,7 +80,7 @@ impl Ward {
                 Err(error) => format!("{error:#}"),
                 Ok(()) if self.answers(right).await? => {
                     let said = fs::read_to_string(&log)?;
-                    let has_healed = said.contains("has recovered") || said.contains("was written anew");
+                    let has_healed = said.contains("has recovered") || said.contains("repaired a metadata file");
                     return Ok(if has_healed { Fate::Healed } else { Fate::Harmless });
                 }
                 Ok(()) => self.cluster.members[PATIENT].server.take().context("it ran")?.last_words()?,

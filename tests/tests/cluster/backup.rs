@@ -109,7 +109,7 @@ fn life(cloud: Cloud) -> Result<()> {
 
     let data_dir = format!("--data-dir={}", folder.path().join("member").display());
     ensure!(ok(store.run(&["restore", &from, &data_dir])?)?.contains("Restored "));
-    refused(store.run(&["restore", &from, &data_dir])?, "holds a member already")?;
+    refused(store.run(&["restore", &from, &data_dir])?, "already contains a member")?;
     ensure!(ok(store.run(&["restore", &from, &data_dir, "--once"])?)?.contains("nothing was restored"));
     ensure!(std::fs::read_dir(folder.path())?.count() == 2, "only the member's folder is new");
 

@@ -74,7 +74,7 @@ fn files_that_cannot_be_read() -> Result<()> {
     let cacert = format!("--discovery-cacert={}", empty.display());
     let data = format!("--data-dir={}", program.at("data").display());
     let args = [data, "--discovery-token=t".to_owned(), "--discovery-endpoints=localhost:1".to_owned(), cacert];
-    program.start(&args, [])?.until("it holds no certificate in PEM form")?;
+    program.start(&args, [])?.until("the file has no certificate in PEM form")?;
     ensure!(!program.at("data").exists(), "a folder was made");
     Ok(())
 }

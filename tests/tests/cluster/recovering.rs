@@ -176,7 +176,7 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
         let before = said(&cluster, victim)?.len();
         cluster.start_members(&[victim]).with_context(|| format!("{what:?}"))?;
         let text = said(&cluster, victim)?.split_off(before);
-        assert!(text.contains("synced data is lost here") && text.contains("has recovered"), "{what:?}: {text}");
+        assert!(text.contains("synced data was lost;") && text.contains("has recovered"), "{what:?}: {text}");
         let took = text.split("\"took-ms\":").nth(1).and_then(|rest| rest.split([',', '}']).next()).unwrap_or("?");
         println!("{what:?}: recovered in {took} ms");
         let kept = aside(&data)?;
@@ -236,7 +236,7 @@ async fn who_recovers_says_so_and_never_votes() -> Result<()> {
     let (url, client) = (cluster.members[victim].url(), cluster.members[victim].client);
     eventually("a member that was told that nobody leads", async || {
         let ready = http_get(client, "/readyz")?;
-        ensure!(ready.contains("none of them leads"), "{ready}");
+        ensure!(ready.contains("none is the leader"), "{ready}");
         ensure!(ready.starts_with("HTTP/1.1 503") && ready.contains("[-]recovering failed"), "{ready}");
         Ok(())
     })
@@ -258,7 +258,7 @@ async fn who_recovers_says_so_and_never_votes() -> Result<()> {
     .await?;
     // Several elections are tried; each of them asks the member that recovers.
     let log = said(&cluster, victim)?;
-    assert!(!log.contains("the member starts") || log.rfind("the member starts") < log.rfind("synced data is lost"));
+    assert!(!log.contains("starting Raft node") || log.rfind("starting Raft node") < log.rfind("synced data was lost"));
     assert_eq!(leader_at(&whole).await?, 0);
     cluster.start_members(&[other])?;
     eventually("a member that serves again", async || {
@@ -293,7 +293,7 @@ async fn two_of_three_wait_for_a_log() -> Result<()> {
         let client = cluster.members[n].client;
         eventually("a member that knows of the other one", async || {
             let ready = http_get(client, "/readyz")?;
-            ensure!(ready.contains("these recover as well"), "{ready}");
+            ensure!(ready.contains("these are also recovering"), "{ready}");
             ensure!(ready.contains("restore"), "{ready}");
             Ok(())
         })

@@ -162,7 +162,7 @@ async fn a_wiped_folder_is_refused() -> Result<()> {
         let (ended, told) = refused(cluster.command(2)?, &log)?;
         assert_eq!((ended.status.code(), told["exit"].as_i64()), (Some(78), Some(78)), "{}", ended.stderr);
         assert_eq!(told["cause"], "disk-emptied", "{told}");
-        assert!(!ended.stderr.contains("the member starts"), "raft never ran: {}", ended.stderr);
+        assert!(!ended.stderr.contains("starting Raft node"), "raft never ran: {}", ended.stderr);
         let identity = fs::read_to_string(cluster.members[2].data_dir.join("identity"))?;
         assert!(identity.contains("\"initialised\": false"), "{identity}");
     }
@@ -199,7 +199,7 @@ async fn a_first_start_waits_for_all() -> Result<()> {
         assert!(status.success(), "an end that was asked for: {status}");
         let mut log = String::new();
         child.stderr.take().context("piped")?.read_to_string(&mut log)?;
-        assert!(!log.contains("the member starts"), "{log}");
+        assert!(!log.contains("starting Raft node"), "{log}");
     }
     // The same folders again, and all of them this time.
     cluster.start_members(&[0, 1, 2])?;

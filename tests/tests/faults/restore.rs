@@ -162,7 +162,7 @@ async fn one_member_comes_back_from_a_backup() -> Result<()> {
     ensure!(text.contains("already in use"), "{text}");
     kill_all(&mut cluster)?;
     let text = refused(&words(&args))?;
-    ensure!(text.contains("holds a member already"), "{text}");
+    ensure!(text.contains("already contains a member"), "{text}");
     fs::remove_dir_all(&cluster.members[0].data_dir)?;
     let text = done(&words(&args))?;
     ensure!(text.contains("of the new cluster"), "{text}");

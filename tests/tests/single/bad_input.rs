@@ -95,12 +95,12 @@ fn data_folder_that_is_not_ours() -> Result<()> {
     let precious = folder.path().join("archive");
     fs::write(&precious, "years of work")?;
     let ended = refuse(Kind::Conclave, folder.path(), &[], &[])?;
-    says(&ended, &["not a Conclave data folder", "archive"]);
+    says(&ended, &["not a Conclave data directory", "archive"]);
     assert_eq!(fs::read_to_string(&precious)?, "years of work");
     assert_eq!(fs::read_dir(folder.path())?.count(), 1, "something was added to it");
 
     let file = tempfile::NamedTempFile::new()?;
-    says(&refuse(Kind::Conclave, file.path(), &[], &[])?, &["is not a folder"]);
+    says(&refuse(Kind::Conclave, file.path(), &[], &[])?, &["is not a directory"]);
 
     let etcd = tempfile::tempdir()?;
     fs::create_dir_all(etcd.path().join("member/wal"))?;
@@ -126,7 +126,7 @@ fn data_folder_that_may_not_be_read() -> Result<()> {
     command.args(basic_flags(&data, client, peer));
     let ended = run_to_end(command)?;
     assert!(!ended.status.success());
-    says(&ended, &["data folder", "denied"]);
+    says(&ended, &["data directory", "denied"]);
     Ok(())
 }
 

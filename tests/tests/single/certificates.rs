@@ -51,7 +51,7 @@ async fn what_is_told_is_what_is_shown() -> Result<()> {
     let new_key = fs::read(&served.key)?;
     fs::write(&served.key, key)?;
     let half = told(&server).await?;
-    ensure!(half.sha256 == first.sha256 && half.trouble.contains("it is not the key of --cert-file"), "{half:?}");
+    ensure!(half.sha256 == first.sha256 && half.trouble.contains("the key does not match --cert-file"), "{half:?}");
     let ctl = Bare::new(client).by(conclavectl()?);
     let printed = ctl.run(&["cluster", "certificates"], "")?;
     ensure!(printed.out.contains("the files as they are now are not used: --key-file"), "{printed:?}");

@@ -116,7 +116,7 @@ async fn quotas_hold_on_every_member() -> Result<()> {
         for _ in 0..10 {
             match client.put("busy/key", "x").await {
                 Ok(_) => {}
-                Err(Error::Refused { text, .. }) if text.contains("more writes than") => return Ok(()),
+                Err(Error::Refused { text, .. }) if text.contains("write rate quota exceeded") => return Ok(()),
                 Err(error) => bail!("{error}"),
             }
         }

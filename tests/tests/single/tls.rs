@@ -266,11 +266,11 @@ fn what_cannot_work_stops_the_start() -> Result<()> {
     fs::write(&empty, "")?;
     let damaged = format!("--cert-file={}", path(&empty));
     let cases: [(Vec<String>, &[&str]); 7] = [
-        (with(&[&key]), &["--key-file", "other.key", "it is not the key of --cert-file"]),
+        (with(&[&key]), &["--key-file", "other.key", "the key does not match --cert-file"]),
         (papers.flags("", &expired, false), &["--cert-file", "expired.pem", "has expired on"]),
         (with(&[missing]), &["--trusted-ca-file /nowhere/ca.pem: No such file"]),
         (with(&["--client-crl-file=/nowhere/list"]), &["--client-crl-file /nowhere/list: No such file"]),
-        (with(&[&damaged]), &["--cert-file", "holds no certificate"]),
+        (with(&[&damaged]), &["--cert-file", "has no certificate"]),
         (with(&["--peer-cert-file=/nowhere/peer.pem", "--peer-key-file=/x"]), &["--peer-cert-file /nowhere/peer.pem"]),
         (with(&["--client-cert-file=/x"]), &["ClientKeyFile and ClientCertFile must both be present or both absent"]),
     ];

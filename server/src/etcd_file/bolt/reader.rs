@@ -39,10 +39,10 @@ fn damaged(what: impl Into<String>) -> Unfit {
 }
 
 fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Bytes, Unfit> {
-    let mut bytes = vec![0; usize::try_from(length).expect("no more than a node")];
+    let mut bytes = vec![0; usize::try_from(length).expect("the length is bounded by the node size")];
     source.seek(SeekFrom::Start(at))?;
     match source.read_exact(&mut bytes) {
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("it ends too early")),
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("unexpected end of file")),
         read => Ok(read.map(|()| bytes.into())?),
     }
 }
@@ -59,7 +59,7 @@ impl Meta {
         let [_, pages, transaction, checksum] = [(); 4].map(|()| rest.get_u64_le());
         // bbolt would fall back to the other meta page, silently rolling back a transaction.
         if checksum != fnv1a(&page[HEAD..HEAD + META_BYTES]) || !(512..=1 << 20).contains(&page_bytes) {
-            return Err(damaged("a meta page does not fit its checksum"));
+            return Err(damaged("meta page checksum mismatch"));
         }
         if version != VERSION {
             return Err(Unfit::Newer(format!("version {version} of bbolt's format")));
@@ -74,7 +74,7 @@ impl<R: Read + Seek> Reader<R> {
         let second = Meta::read(&mut source, first.page_bytes)?;
         let meta = if second.transaction > first.transaction { second } else { first };
         if meta.pages > source.seek(SeekFrom::End(0))? / meta.page_bytes {
-            return Err(damaged("it ends too early"));
+            return Err(damaged("unexpected end of file"));
         }
         let (root, mut buckets) = (meta.root.clone(), BTreeMap::new());
         let mut reader = Self { source, meta, buckets: BTreeMap::new(), budget: 0 };
@@ -102,7 +102,7 @@ impl<R: Read + Seek> Reader<R> {
 
     fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), Unfit> {
         self.budget = self.meta.pages;
-        let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is cut"))?.get_u64_le() {
+        let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
             0 => bucket.slice(HEAD..),
             number => self.page(number)?,
         };
@@ -115,7 +115,7 @@ impl<R: Read + Seek> Reader<R> {
 
     /// Reads a page with its overflow pages.
     fn page(&mut self, number: u64) -> Result<Bytes, Unfit> {
-        let wrong = || damaged(format!("page {number} is not where it should be"));
+        let wrong = || damaged(format!("page {number} is at an invalid position"));
         let Meta { page_bytes, pages, .. } = self.meta;
         let left = pages.checked_sub(number).ok_or_else(wrong)?;
         let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
@@ -135,7 +135,7 @@ impl<R: Read + Seek> Reader<R> {
         let mut head = part(8, 4)?;
         let (kind, count) = (head.get_u16_le(), usize::from(head.get_u16_le()));
         if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
-            return Err(damaged("a tree has a page that is none of a tree"));
+            return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
         for at in (1..=count).map(|place| place * HEAD) {
             let mut element = part(at, HEAD)?;

@@ -168,7 +168,7 @@ impl<W: Write> Writer<W> {
             };
             body[at..at + HEAD].copy_from_slice(numbers.map(u32::to_le_bytes).as_flattened());
         }
-        self.page(kind, u16::try_from(elements.len()).expect("a leaf is closed long before"), &body)
+        self.page(kind, u16::try_from(elements.len()).expect("leaf size is bounded"), &body)
     }
 
     fn page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {

@@ -41,7 +41,7 @@ pub(super) struct Facts {
 pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
     use MessageKind as Kind;
     if message.to != facts.me || message.from == facts.me || message.from == MemberId(0) {
-        return Some("it is not from another member to this one");
+        return Some("wrong sender or recipient");
     }
     // A follower that has missed a membership change must follow, and vote for, a leader that it does not know yet.
     // Other requests and responses always come from known members.
@@ -50,48 +50,48 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
         Kind::Append | Kind::Heartbeat | Kind::RequestVote | Kind::RequestPreVote | Kind::Snapshot
     );
     if !facts.known && !may_be_new {
-        return Some("its sender is no member");
+        return Some("the sender is not a member");
     }
     let Message { term, log_term, index, commit, commit_term, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term.0, log_term.0, index.0, commit.0, commit_term.0, reject_hint.0, request_snapshot.0];
     if numbers.into_iter().any(|number| number >= NUMBER_END)
         || message.forward().is_some_and(|forward| forward.number >= NUMBER_END)
     {
-        return Some("a number is out of all bounds");
+        return Some("a numeric field is out of range");
     }
     // raft-rs treats any message with term 0 as local.
     if (term == Term(0)) != (message.kind == Kind::ReadIndex) {
-        return Some("its kind does not go with its term");
+        return Some("the term is invalid for this message type");
     }
     if message.priority != 0 || message.context.len() > MAX_CONTEXT {
-        return Some("a field is set that no member sets");
+        return Some("an unexpected field is set");
     }
     match message.kind {
         Kind::Append => entries(message),
         Kind::RequestVote | Kind::RequestPreVote => origin(message),
         Kind::Snapshot => archive(message),
         Kind::AppendResponse if facts.leading && term == facts.term && index > facts.last => {
-            Some("it acknowledges an entry that does not exist")
+            Some("the acknowledged entry does not exist")
         }
         Kind::TimeoutNow if term != facts.term || facts.leader != Some(message.from) => {
-            Some("only the leader says when to stand for election")
+            Some("only the leader may trigger an election")
         }
         // No need to forward it: the requester finds the leader and retries.
-        Kind::ReadIndex if !facts.leading => Some("it is for a leader"),
-        Kind::ReadIndex if facts.rounds >= MAX_ROUNDS => Some("there are too many rounds"),
+        Kind::ReadIndex if !facts.leading => Some("this member is not the leader"),
+        Kind::ReadIndex if facts.rounds >= MAX_ROUNDS => Some("too many pending read rounds"),
         Kind::ReadIndex | Kind::ReadIndexResponse => context(&message.entries),
         Kind::Propose | Kind::ProposeRefused => proposals(&message.entries),
         Kind::LeaseAsk | Kind::LeaseAnswer if message.asks().len().max(message.answers().len()) > MAX_ASKS => {
-            Some("it asks or answers too much")
+            Some("too many requests or responses in one message")
         }
-        Kind::RecoverAsk | Kind::RecoverAnswer if message.recover().is_none() => Some("it does not say what it asks"),
+        Kind::RecoverAsk | Kind::RecoverAnswer if message.recover().is_none() => Some("the request payload is missing"),
         _ => None,
     }
 }
 
 /// Checks that the log term is 0 exactly at index 0, which precedes the first entry.
 fn origin(message: &Message) -> Option<&'static str> {
-    ((message.index == LogIndex(0)) != (message.log_term == Term(0))).then_some("no entry has term 0")
+    ((message.index == LogIndex(0)) != (message.log_term == Term(0))).then_some("an entry cannot have term 0")
 }
 
 /// Checks that the entries follow the previous index consecutively.
@@ -99,10 +99,10 @@ fn entries(message: &Message) -> Option<&'static str> {
     let (mut last, mut last_term) = (message.index, message.log_term);
     for entry in &message.entries {
         if entry.index != last.next() {
-            return Some("its entries leave a gap");
+            return Some("the entries are not consecutive");
         }
         if entry.term < last_term || entry.term == Term(0) || entry.term > message.term {
-            return Some("the terms of its entries are not in order");
+            return Some("the entries' terms are out of order");
         }
         if entry.data.len() > MAX_ENTRY_BYTES {
             return Some("an entry is too large for the log");
@@ -116,12 +116,12 @@ fn archive(message: &Message) -> Option<&'static str> {
     let fits =
         |index: LogIndex, term: Term| (1..NUMBER_END).contains(&index.0) && term > Term(0) && term <= message.term;
     let fits = message.archive.as_ref().is_some_and(|archive| fits(archive.index, archive.term));
-    (!fits).then_some("it names no archive of this cluster's log")
+    (!fits).then_some("the snapshot metadata is invalid for this cluster")
 }
 
 fn context(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |data: &[u8]| (1..=MAX_CONTEXT).contains(&data.len());
-    (!matches!(entries, [one] if fits(&one.data))).then_some("it does not say which round it is of")
+    (!matches!(entries, [one] if fits(&one.data))).then_some("the read context is missing or invalid")
 }
 
 /// Checks forwarded proposals. Only the leader creates configuration changes and empty entries.
@@ -129,5 +129,5 @@ fn proposals(entries: &[LogEntry]) -> Option<&'static str> {
     let fits = |entry: &LogEntry| {
         entry.kind == EntryKind::Normal && !entry.data.is_empty() && entry.data.len() <= MAX_ENTRY_BYTES
     };
-    (entries.is_empty() || !entries.iter().all(fits)).then_some("what it proposes is no command")
+    (entries.is_empty() || !entries.iter().all(fits)).then_some("the proposal is not a command")
 }

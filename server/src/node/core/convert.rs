@@ -180,9 +180,9 @@ pub(super) fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
 
 pub(super) fn conf_state(bytes: &[u8]) -> Result<eraftpb::ConfState, String> {
     let mut state = eraftpb::ConfState::default();
-    state.merge_from_bytes(bytes).map_err(|error| format!("the stored membership of raft is not readable: {error}"))?;
+    state.merge_from_bytes(bytes).map_err(|error| format!("cannot decode the stored Raft configuration: {error}"))?;
     if state.voters.is_empty() {
-        return Err("the stored membership of raft names no voter".to_owned());
+        return Err("the stored Raft configuration has no voter".to_owned());
     }
     Ok(state)
 }

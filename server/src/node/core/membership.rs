@@ -83,7 +83,7 @@ fn is_hasty() -> bool {
 /// Encodes a configuration in the canonical stored form.
 fn stored(state: &eraftpb::ConfState) -> Bytes {
     let bytes = state.write_to_bytes().expect("a message without required fields encodes");
-    Configuration::decode(&bytes).expect("raft writes what can be read").encode()
+    Configuration::decode(&bytes).expect("Raft produces a valid encoding").encode()
 }
 
 impl<Io: LogIo> Core<Io> {
@@ -130,7 +130,7 @@ impl<Io: LogIo> Core<Io> {
         let state = self
             .raw
             .apply_conf_change(&to_raft(change))
-            .expect("raft and the state agree on what may become of a configuration");
+            .expect("Raft and the state machine accept the same configuration changes");
         let mut heir = None;
         if leading && !self.raw.raft.promotable() {
             // raft-rs would keep leading, and panic when it looks up its own progress.

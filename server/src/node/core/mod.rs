@@ -154,7 +154,7 @@ impl<Io: LogIo> Core<Io> {
         // change.
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&raft_config, Storage::new(reader, state, config.feed.keep_bytes), &logger)
-            .map_err(|error| format!("raft does not start: {error}"))?;
+            .map_err(|error| format!("cannot start Raft: {error}"))?;
         let mut core = Self {
             raw,
             rng: ChaCha8Rng::seed_from_u64(config.seed),

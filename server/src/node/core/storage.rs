@@ -61,7 +61,7 @@ impl<Io: LogIo> Storage<Io> {
 
     /// Restarts the log after a snapshot that Raft accepted.
     pub(super) fn begin_behind(&mut self, index: LogIndex, term: Term) {
-        assert!(index.0 > self.behind.0, "archives only lead forward");
+        assert!(index.0 > self.behind.0, "a snapshot advances the log");
         self.behind = (index.0, term.0);
         self.recent.clear();
         self.recent_bytes = 0;
@@ -113,14 +113,14 @@ impl<Io: LogIo> Storage<Io> {
     /// Appends new entries from Raft, replacing any existing entries from their first index on.
     pub(super) fn append(&mut self, entries: Vec<eraftpb::Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
-        assert!(first <= self.last() + 1, "raft left a gap in front of entry {first}");
+        assert!(first <= self.last() + 1, "raft left a gap before entry {first}");
         if first <= self.recent_first {
             self.recent.clear();
             self.recent_bytes = 0;
             self.recent_first = first;
         }
         while self.last() >= first {
-            let replaced = self.recent.pop_back().expect("last is above the first of those in memory");
+            let replaced = self.recent.pop_back().expect("the last index is not below the first cached index");
             self.recent_bytes -= replaced.data.len();
         }
         for entry in entries {

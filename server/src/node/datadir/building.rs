@@ -62,7 +62,7 @@ impl Building {
         let building = Self { folder: Folder::open(path)?, made };
         let folder = &building.folder;
         Self::may_take(folder)?;
-        let failed = |error| folder.failed("begin in it", error);
+        let failed = |error| folder.failed("start the restore", error);
         folder.sync_above()?;
         Unfinished::Restore.write(&folder.io).map_err(failed)?;
         building.clear()?;
@@ -114,7 +114,7 @@ impl Building {
             sync_folder(folder, name)?;
         }
         write_identity(&folder.io, identity).map_err(|error| error.at(&folder.path))?;
-        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finish it", error))
+        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finalize it", error))
     }
 
     /// Removes everything that the restore created. If that fails, the directory stays unfinished.
@@ -133,7 +133,7 @@ impl DataDir {
     /// # Errors
     /// See [`DataDirError`]. Also fails if the directory holds no member.
     pub fn open_to_recover(path: &Path) -> Result<(Self, Option<Successor>), DataDirError> {
-        let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "look at it", source };
+        let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         fs::metadata(path).map_err(failed)?;
         let folder = Folder::open(path)?;
         let successor = match Unfinished::read(&folder.io).map_err(|error| error.at(path))? {
@@ -158,7 +158,7 @@ impl DataDir {
     /// Fails if the marker cannot be written. Recovery has then not begun.
     pub fn begin_recovery(&self, successor: Successor) -> Result<(), DataDirError> {
         let folder = &self.folder;
-        Unfinished::Recover(successor).write(&folder.io).map_err(|error| folder.failed("begin in it", error))
+        Unfinished::Recover(successor).write(&folder.io).map_err(|error| folder.failed("start the restore", error))
     }
 
     /// Returns whether the replacement log still has to be created.
@@ -176,7 +176,7 @@ impl DataDir {
     pub fn make_successor_log(&self) -> Result<PathBuf, DataDirError> {
         remove(&self.folder, LOG_NEW)?;
         let path = self.folder.path.join(LOG_NEW);
-        DirBuilder::new().mode(MODE).create(&path).map_err(|error| self.folder.failed("make its new log", error))?;
+        DirBuilder::new().mode(MODE).create(&path).map_err(|error| self.folder.failed("create its new log", error))?;
         Ok(path)
     }
 
@@ -190,7 +190,7 @@ impl DataDir {
     pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
         let folder = &self.folder;
         if self.identity.incarnation != identity.incarnation {
-            let failed = |error| folder.failed("exchange its log", error);
+            let failed = |error| folder.failed("replace its log", error);
             let (log, new) = (self.log_dir(), folder.path.join(LOG_NEW));
             if self.needs_successor_log() {
                 sync_folder(folder, LOG_NEW)?;
@@ -210,7 +210,7 @@ impl DataDir {
             folder.sync()?;
             write_identity(&folder.io, identity).map_err(|error| error.at(&folder.path))?;
         }
-        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finish it", error))
+        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finalize it", error))
     }
 
     fn aside(&self, name: &str) -> String {
@@ -230,5 +230,5 @@ pub(super) fn remove(folder: &Folder, name: &str) -> Result<(), DataDirError> {
 
 fn sync_folder(folder: &Folder, name: &str) -> Result<(), DataDirError> {
     use crate::node::log::LogIo;
-    RealIo::new(&folder.path.join(name)).sync_dir().map_err(|error| folder.failed("sync its parts", error))
+    RealIo::new(&folder.path.join(name)).sync_dir().map_err(|error| folder.failed("sync its subdirectories", error))
 }

@@ -49,7 +49,7 @@ impl<Io: LogIo> KnownPeers<Io> {
         let read =
             FILE.read::<Stored>(&io).and_then(|stored| stored.map_or_else(|| Ok(BTreeMap::new()), Stored::peers));
         let peers = read.map_err(|error| match error {
-            Unsealed::Failed(source) => IdentityError::Failed("read its file of known peers", source),
+            Unsealed::Failed(source) => IdentityError::Failed("read its `known-peers` file", source),
             Unsealed::Newer(format) => IdentityError::Newer(format),
             Unsealed::Corrupt(detail) => IdentityError::CorruptPeers(detail),
         })?;

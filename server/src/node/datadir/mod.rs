@@ -105,58 +105,58 @@ pub const CERTIFICATES: &str = "fixtures";
 /// Why a data directory could not be opened. It is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    #[error("data folder {path}: cannot {action}: {source}")]
+    #[error("data directory {path}: cannot {action}: {source}")]
     Failed { path: PathBuf, action: &'static str, source: io::Error },
-    #[error("log folder {0} is not empty (--wal-dir). It was not touched. Give this member an empty one")]
+    #[error("log directory {0} is not empty. Nothing was changed. Set --wal-dir to an empty directory")]
     LogFolderTaken(PathBuf),
-    #[error("data folder {0} is not a folder")]
+    #[error("data directory {0} is not a directory")]
     NotAFolder(PathBuf),
-    #[error("data folder {0} is already in use by another process")]
+    #[error("data directory {0} is already in use by another process")]
     Locked(PathBuf),
     #[error(
-        "data folder {0} belongs to an etcd member (it holds `member/`). It was not touched. Start `conclave` on it to \
-         convert it, or choose another --data-dir"
+        "data directory {0} belongs to an etcd member (it holds `member/`). Nothing was changed. Start `conclave` on \
+         it to convert it, or choose another --data-dir"
     )]
     Etcd(PathBuf),
     #[error(
-        "data folder {path} is not empty and not a Conclave data folder (it holds `{found}`, and no `identity`). It was \
-         not touched. Give this member an empty folder with --data-dir"
+        "data directory {path} is not empty and not a Conclave data directory (it holds `{found}`, and no \
+         `identity`). Nothing was changed. Set --data-dir to an empty directory"
     )]
     NotOurs { path: PathBuf, found: String },
     #[error(
-        "data folder {path} has format {found}; this version reads up to {known}. Start the version that wrote it, or a \
-         newer one"
+        "data directory {path} has format {found}; this version reads up to {known}. Start the version that wrote \
+         it, or a newer one"
     )]
     NewerFormat { path: PathBuf, found: u32, known: u32 },
     #[error(
-        "data folder {path}: the identity file is damaged ({detail}). Restore it from a backup of the folder, or remove \
-         this member from its cluster and add it again with an empty folder"
+        "data directory {path}: the identity file is damaged ({detail}). Restore it from a backup of the directory, \
+         or remove this member from its cluster and add it again with an empty directory"
     )]
     Corrupt { path: PathBuf, detail: String },
     #[error(
-        "data folder {path}: the file `known-peers` is damaged ({detail}). It says under which incarnation the other \
-         members are known, and a member that lost its folder is found out by it. Restore it from a backup of the \
-         folder, or remove this member from its cluster and add it again with an empty folder"
+        "data directory {path}: the file `known-peers` is damaged ({detail}). It is needed to detect peers that have \
+         lost their data. Restore it from a backup of the directory, or remove this member from its cluster and add \
+         it again with an empty directory"
     )]
     CorruptPeers { path: PathBuf, detail: String },
     #[error(
-        "data folder {path}: the file `unfinished` is damaged ({detail}). It says what was being done here. Remove the whole \
-         folder if it was being restored from a backup; a member that was becoming a new cluster's is restored from one"
+        "data directory {path}: the file `unfinished`, which records an interrupted operation, is damaged \
+         ({detail}). If a restore was interrupted, delete the directory and restore again. If a recovery was \
+         interrupted, restore a backup"
     )]
     CorruptUnfinished { path: PathBuf, detail: String },
     #[error(
-        "data folder {path} is unfinished: `{command}` was interrupted in it. No member starts here before that was done \
-         again, with the same arguments, to its end"
+        "data directory {path} is unfinished: `{command}` was interrupted. Run it again with the same arguments \
+         before starting the member"
     )]
     Unfinished { path: PathBuf, command: &'static str },
     #[error(
-        "data folder {0} holds a member already. It was not touched. A backup is restored into a folder that is empty, or \
-         that does not exist"
+        "data directory {0} already contains a member. Nothing was changed. Restore into an empty or new directory"
     )]
     Occupied(PathBuf),
     #[error(
-        "data folder {path}: `{missing}` is missing although this member has already run. Restore the folder, or remove \
-         this member from its cluster and add it again with an empty folder"
+        "data directory {path}: `{missing}` is missing although this member has already run. Restore the directory, \
+         or remove this member from its cluster and add it again with an empty directory"
     )]
     Incomplete { path: PathBuf, missing: &'static str },
 }
@@ -238,7 +238,7 @@ impl DataDir {
     /// # Errors
     /// See [`DataDirError`].
     pub fn open_to_look(path: &Path) -> Result<Self, DataDirError> {
-        let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "look at it", source };
+        let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         std::fs::metadata(path).map_err(failed)?;
         let folder = Folder::open(path)?;
         match read_identity(&RealIo::to_look(path)).map_err(|error| error.at(path))? {
@@ -323,7 +323,7 @@ impl DataDir {
         if aside.exists() {
             return Ok(None);
         }
-        std::fs::rename(self.kv_dir(), &aside).map_err(|error| self.folder.failed("put its state aside", error))?;
+        std::fs::rename(self.kv_dir(), &aside).map_err(|error| self.folder.failed("quarantine its store", error))?;
         self.folder.sync()?;
         self.make_parts()?;
         Ok(Some(aside))
@@ -342,8 +342,12 @@ impl DataDir {
         for file in [identity::FILE, known::FILE] {
             match file.mend(&self.folder.io) {
                 Ok(false) => {}
-                Ok(true) => tracing::warn!(target: "conclave", file = file.name, "one of two copies was written anew"),
-                Err(error) => tracing::warn!(target: "conclave", file = file.name, %error, "only one copy is sound"),
+                Ok(true) => {
+                    tracing::warn!(target: "conclave", file = file.name, "repaired a metadata file from its second copy")
+                }
+                Err(error) => {
+                    tracing::warn!(target: "conclave", file = file.name, %error, "cannot repair a metadata file; only one copy is intact")
+                }
             }
         }
     }
@@ -362,14 +366,20 @@ impl DataDir {
             match self.folder.log_at.as_ref().filter(|_| name == LOG) {
                 Some(log_at) => self.folder.link_log(log_at)?,
                 None => {
-                    DirBuilder::new().mode(MODE).create(&path).map_err(|e| self.folder.failed("make its parts", e))?;
+                    DirBuilder::new()
+                        .mode(MODE)
+                        .create(&path)
+                        .map_err(|e| self.folder.failed("create its subdirectories", e))?;
                 }
             }
         }
         // Usually empty, and safe to recreate: its contents matter only if the log refers to them.
         if !self.archive_dir().is_dir() {
             let path = self.archive_dir();
-            DirBuilder::new().mode(MODE).create(&path).map_err(|e| self.folder.failed("make its parts", e))?;
+            DirBuilder::new()
+                .mode(MODE)
+                .create(&path)
+                .map_err(|e| self.folder.failed("create its subdirectories", e))?;
         }
         self.folder.sync()
     }
@@ -401,7 +411,7 @@ impl Folder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(failed("create it"))?;
             }
-            Err(error) => return Err(failed("look at it")(error)),
+            Err(error) => return Err(failed("inspect it")(error)),
         }
         let lock = File::open(path).map_err(failed("open it"))?;
         rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
@@ -411,7 +421,7 @@ impl Folder {
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(DataDirError::Locked(path.to_owned())),
             Err(errno) => return Err(failed("lock it")(errno.into())),
         }
-        let mode = lock.metadata().map_err(failed("look at it"))?.permissions().mode() & 0o777;
+        let mode = lock.metadata().map_err(failed("inspect it"))?.permissions().mode() & 0o777;
         let loose = (mode & 0o077 != 0).then_some(mode);
         Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose, lock })
     }
@@ -419,7 +429,7 @@ impl Folder {
     /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the
     /// other.
     fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
-        let failed = |error| self.failed("make its log folder (--wal-dir)", error);
+        let failed = |error| self.failed("create its log directory (--wal-dir)", error);
         DirBuilder::new().recursive(true).mode(MODE).create(log_at).map_err(failed)?;
         self.free_for_log(log_at)?;
         let log_at = log_at.canonicalize().map_err(failed)?;
@@ -432,7 +442,7 @@ impl Folder {
         let entries = match std::fs::read_dir(log_at) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(self.failed("look at its log folder (--wal-dir)", error)),
+            Err(error) => return Err(self.failed("inspect its log directory (--wal-dir)", error)),
         };
         let names = entries
             .map(|entry| entry.map_or_else(|_| String::new(), |entry| entry.file_name().to_string_lossy().into()));
@@ -486,8 +496,8 @@ impl Folder {
     /// An interrupted earlier start may have created any ancestor, so all are synced. Inaccessible or read-only ones
     /// cannot have been created by this program and are skipped.
     fn sync_above(&self) -> Result<(), DataDirError> {
-        let path = self.path.canonicalize().map_err(|error| self.failed("find it", error))?;
-        sync_above(&path).map_err(|error| self.failed("sync the folders above it", error))
+        let path = self.path.canonicalize().map_err(|error| self.failed("resolve its path", error))?;
+        sync_above(&path).map_err(|error| self.failed("sync its parent directories", error))
     }
 
     fn failed(&self, action: &'static str, source: io::Error) -> DataDirError {

@@ -91,7 +91,7 @@ impl TryFrom<Stored> for Origin {
         let how = match (&stored.how[..], stored.archive_sha256) {
             ("restored", Some(archive)) => How::Restored { archive },
             ("recovered", None) => How::Recovered,
-            (other, _) => return Err(format!("where the data came from is not clear: {other:?}")),
+            (other, _) => return Err(format!("unknown data origin: {other:?}")),
         };
         let cluster = u64::from_str_radix(&stored.cluster_id, 16).map_err(|_| "an id is not hexadecimal")?;
         Ok(Self {

@@ -76,7 +76,7 @@ impl Sealed {
         let file = io.open(name)?;
         let len = io.len(&file)?;
         if len > self.max_bytes {
-            return Err(Unsealed::Corrupt(format!("{len} bytes are too many")));
+            return Err(Unsealed::Corrupt(format!("the file is too large: {len} bytes")));
         }
         let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
         io.read_at(&file, 0, &mut bytes)?;
@@ -104,7 +104,7 @@ impl Sealed {
     }
 
     fn encode(&self, content: &impl Serialize) -> Vec<u8> {
-        let mut body = serde_json::to_string_pretty(content).expect("strings, numbers and flags have a JSON form");
+        let mut body = serde_json::to_string_pretty(content).expect("strings, numbers and booleans serialize to JSON");
         body.push('\n');
         let head = format!("{} {}", self.word, self.format);
         format!("{head} {:08x}\n{body}", checksum(&head, &body)).into_bytes()
@@ -112,19 +112,19 @@ impl Sealed {
 
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, Unsealed> {
         let corrupt = |detail: &str| Unsealed::Corrupt(detail.to_owned());
-        let text = std::str::from_utf8(bytes).map_err(|_| corrupt("it is not text"))?;
-        let (line, body) = text.split_once('\n').ok_or_else(|| corrupt("it has one line only"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| corrupt("the file is not text"))?;
+        let (line, body) = text.split_once('\n').ok_or_else(|| corrupt("the file has only one line"))?;
         let words: Vec<_> = line.split(' ').collect();
-        let &[word, format, crc] = &words[..] else { return Err(corrupt("its first line is not ours")) };
+        let &[word, format, crc] = &words[..] else { return Err(corrupt("unrecognized header line")) };
         if word != self.word {
-            return Err(corrupt("its first line is not ours"));
+            return Err(corrupt("unrecognized header line"));
         }
-        let number: u32 = format.parse().map_err(|_| corrupt("its format is not a number"))?;
+        let number: u32 = format.parse().map_err(|_| corrupt("the format version is not a number"))?;
         if number > self.format {
             return Err(Unsealed::Newer(number));
         }
         if crc != format!("{:08x}", checksum(&format!("{word} {format}"), body)) {
-            return Err(corrupt("its checksum does not fit; it must not be edited by hand"));
+            return Err(corrupt("checksum mismatch; the file must not be edited by hand"));
         }
         serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
     }

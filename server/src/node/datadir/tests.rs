@@ -82,7 +82,7 @@ fn a_foreign_directory_is_left_untouched() {
     assert!(refusal(temp.path()).contains("it holds `kv`"));
     fs::create_dir_all(temp.path().join("member/wal")).unwrap();
     assert!(refusal(temp.path()).contains("belongs to an etcd member"));
-    assert!(refusal(&temp.path().join("thesis.tex")).ends_with("is not a folder"));
+    assert!(refusal(&temp.path().join("thesis.tex")).ends_with("is not a directory"));
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn the_unfinished_marker_round_trips_or_is_rejected() {
         bad[place] ^= 1 << (place % 8);
         fs::write(&file, &bad).unwrap();
         let text = refusal(temp.path());
-        assert!(text.contains("`unfinished` is damaged") || text.contains("has format"), "{place}: {text}");
+        assert!(text.contains("interrupted operation, is damaged") || text.contains("has format"), "{place}: {text}");
     }
     fs::write(&file, good).unwrap();
     assert!(refusal(temp.path()).contains("conclavectl recover --new-cluster"));
@@ -223,7 +223,7 @@ fn the_log_can_use_a_separate_directory() {
     let other = temp.path().join("other");
     let Opened::Fresh(fresh) = open(&other) else { panic!("it is empty") };
     let text = fresh.found(identity()).unwrap_err().to_string();
-    assert!(text.contains("is not empty (--wal-dir)"), "{text}");
+    assert!(text.contains("Set --wal-dir to an empty directory"), "{text}");
     assert!(names(&other).is_empty(), "nothing was made");
     // A missing log disk is data loss, not a first start.
     fs::rename(&log, temp.path().join("gone")).unwrap();

@@ -65,7 +65,7 @@ impl<Io: LogIo> Driver<Io> {
             let entry = changes::decode(&proposal.data).expect("it was decoded when it came");
             let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
             let asked = entry.command.as_ref().and_then(|command| core::asked(command.kind.as_ref()?));
-            let change = asked.expect("only what changes the membership waits here");
+            let change = asked.expect("only membership changes are queued here");
             if self.loses_us(change) && self.hand_over(now_ms) {
                 // The next leader removes this member. If the transfer fails, this is retried.
                 return;

@@ -45,7 +45,7 @@ impl<Io: LogIo> Driver<Io> {
         match road {
             Road::Here => self.append(now_ms, theirs, ours, effects),
             Road::To(leader, term) => self.proposals.forward(now_ms, leader, term, ours, &mut effects.send),
-            Road::None => assert!(ours.is_empty(), "without a road all proposals are parked"),
+            Road::None => assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader"),
         }
     }
 

@@ -61,7 +61,7 @@ impl LogBatch {
         self.keep_commit |= later.keep_commit;
         if later.reset.is_some() {
             // Earlier entries are in the snapshot or were never committed.
-            assert!(later.reset >= self.reset, "the log does not go back");
+            assert!(later.reset >= self.reset, "the log never moves backwards");
             self.reset = later.reset;
             self.entries.clear();
         }
@@ -81,7 +81,7 @@ impl LogBatch {
 
 /// Proof that a batch is synced. Only the log store creates one, and releasing held messages requires it.
 #[derive(Debug, PartialEq, Eq)]
-#[must_use = "held messages wait for it"]
+#[must_use = "held messages are released only with this token"]
 pub struct Persisted {
     ready: u64,
     last: LogIndex,

@@ -34,12 +34,12 @@ impl LogFailed {
 
     fn advice(&self) -> &'static str {
         if self.is_full() {
-            "The disk is full. Nothing that was acknowledged is lost: free space or grow the volume, then start this \
-             member again"
+            "The disk is full. No acknowledged write was lost. Free space or grow the volume, then restart this \
+             member"
         } else {
-            "Nothing that was acknowledged is lost, and what this call did is unknown until the log is read again. See \
-             the kernel's log for the disk, then start this member again; if the error comes back, replace the disk, \
-             remove this member from its cluster and add it again under a new id"
+            "No acknowledged write was lost. Check the kernel log for disk errors, then restart this member. If the \
+             error recurs, replace the disk, remove this member from the cluster and add it again with an empty data \
+             directory"
         }
     }
 }
@@ -65,17 +65,16 @@ pub enum OpenError {
     HardStateLost { file: &'static str, detail: String },
     #[error("raft log: {file} has format {found}; this version reads up to {known}. Use a newer version")]
     NewerFormat { file: String, found: u32, known: u32 },
-    #[error("raft log: {file} belongs to another member or to an earlier life of this one")]
+    #[error("raft log: {file} belongs to another member or to an earlier incarnation of this one")]
     Foreign { file: String },
     #[error(
-        "raft log: the folder has no file `hard-state` although this member has already run. Restore the folder, or \
-         remove the member from its cluster and add it again under a new id"
+        "raft log: the directory has no file `hard-state` although this member has already run. Restore the \
+         directory, or remove the member from its cluster and add it again under a new id"
     )]
     Missing,
     #[error(
-        "raft log: it lost synced data, and {0} logs that did so before were put aside already (`*.aside-*` in the log \
-         folder). A disk that does this again and again is not to be trusted: replace it, or remove those files to let \
-         this member recover from the others once more"
+        "raft log: synced data was lost again, and {0} damaged logs are already quarantined (`*.aside-*` in the log \
+         directory). The disk is probably failing: replace it, or remove those files to allow another recovery"
     )]
     TooManyAside(usize),
     #[error("raft log: segment size {0} is too small or not a multiple of 4096")]
@@ -113,14 +112,15 @@ impl fmt::Display for Rotten {
         let what = match self.damage {
             Damage::Record => "a damaged record",
             Damage::Segment => "a missing or unreadable segment",
-            Damage::Marks => "unreadable durability marks",
+            Damage::Marks => "unreadable sync watermarks",
             Damage::Order => "records out of order",
         };
         write!(
             f,
-            "raft log: {what} in {} at byte {}: readable up to index {}, but synced at least up to index {}. \
-             The disk lost or changed synced data; nothing was cut and all files were kept. Copy the data folder away, \
-             then restore a backup (single member), or remove this member and add it again under a new id",
+            "raft log: {what} in {} at byte {}: readable up to index {}, but synced at least up to index {}. The \
+             disk lost or changed synced data; nothing was truncated and all files were kept. Save a copy of the \
+             data directory, then restore a backup (single member), or remove this member and add it again under a \
+             new id",
             self.file, self.offset, self.readable_to, self.durable_to
         )
     }
@@ -130,7 +130,7 @@ impl fmt::Display for Rotten {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// Below the first index: a follower that needs it gets a snapshot.
-    #[error("raft log: the entry was cut away")]
+    #[error("raft log: the entry was compacted")]
     Cut,
     /// Above the last index on disk.
     #[error("raft log: the entry is not on disk")]

@@ -126,7 +126,7 @@ impl<I: LogIo> HardStateFile<I> {
         }
         io.sync_data(&file).map_err(fail("sync"))?;
         io.rename(NEW_FILE, FILE).map_err(fail("rename"))?;
-        io.sync_dir().map_err(fail("sync the folder of"))
+        io.sync_dir().map_err(fail("sync the directory of"))
     }
 
     pub(super) fn open(io: Arc<I>, log_id: u64) -> Result<Self, OpenError> {
@@ -170,7 +170,7 @@ impl<I: LogIo> HardStateFile<I> {
     pub(super) fn save(&mut self, change: impl FnOnce(&mut Slot)) -> Result<(), LogFailed> {
         let before = self.now;
         change(&mut self.now);
-        assert!(self.now.hard_state.term >= before.hard_state.term, "the term never goes back");
+        assert!(self.now.hard_state.term >= before.hard_state.term, "the term never decreases");
         assert!(self.now.first_generation <= self.now.active_generation, "the log has at least one segment");
         // Write the older or damaged slot first, so that the other stays valid meanwhile.
         for place in [PLACES[1 - self.newest], PLACES[self.newest]] {

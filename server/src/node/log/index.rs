@@ -209,7 +209,7 @@ impl<F> Index<F> {
         if gone > 0 {
             let first = self.extents.get(gone).map_or(self.last.next(), |extent| extent.first);
             let base = LogIndex(first.0 - 1);
-            self.base = (base, self.term(base).expect("in front of an entry that is there"));
+            self.base = (base, self.term(base).expect("the position precedes an existing entry"));
             self.extents.drain(..gone);
             let run = self.terms.partition_point(|(start, _)| *start <= first);
             if first > self.last {

@@ -104,7 +104,7 @@ impl<I: LogIo> LogReader<I> {
                 out.push(entry);
             }
             let reached = out.last().map(|entry| entry.index.next());
-            assert!(reached > Some(next), "an extent holds what the index says");
+            assert!(reached > Some(next), "an extent matches the index");
             next = reached.expect("checked above");
         }
         Ok(out)

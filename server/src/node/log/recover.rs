@@ -95,7 +95,7 @@ pub(super) fn create<I: LogIo>(io: &Arc<I>, log_id: u64, size: u64) -> Result<()
 }
 
 pub(super) fn list<I: LogIo>(io: &Arc<I>) -> Result<Vec<String>, LogFailed> {
-    io.list().map_err(|source| LogFailed::new("list", "the log folder", source))
+    io.list().map_err(|source| LogFailed::new("list", "the log directory", source))
 }
 
 fn holds_records<I: LogIo>(io: &Arc<I>, name: &str) -> Result<bool, OpenError> {

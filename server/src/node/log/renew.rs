@@ -80,7 +80,7 @@ pub fn renew<I: LogIo>(
     base: (LogIndex, Term),
     term: Term,
 ) -> Result<Vec<String>, OpenError> {
-    assert!(base.1 <= term, "no entry is of a later term than the HardState");
+    assert!(base.1 <= term, "no entry's term exceeds the HardState's");
     let io = Arc::new(io);
     let mut hard = HardStateFile::open(Arc::clone(&io), options.log_id)?;
     let before = *hard.now();
@@ -144,7 +144,7 @@ fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
             Some(header) if header.generation < slot.first_generation => {}
             // A file with an unreadable header may be the missing segment.
             _ => {
-                let failed = |source| LogFailed::new("put aside", name, source);
+                let failed = |source| LogFailed::new("quarantine", name, source);
                 // A renaming would silently replace it.
                 if names.contains(&aside(name)) {
                     return Err(failed(std::io::ErrorKind::AlreadyExists.into()).into());
@@ -188,7 +188,7 @@ fn make<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFai
         io.sync_data(&file).map_err(failed("sync"))?;
         at += chunk;
     }
-    io.write_at(&file, 0, &header.head()).map_err(failed("write the head of"))?;
+    io.write_at(&file, 0, &header.head()).map_err(failed("write the header of"))?;
     io.sync_data(&file).map_err(failed("sync"))?;
     io.rename(NEW_SEGMENT, name).map_err(failed("rename"))?;
     sync_dir(io)
@@ -199,5 +199,5 @@ fn remove<I: LogIo>(io: &Arc<I>, name: &str) -> Result<(), LogFailed> {
 }
 
 fn sync_dir<I: LogIo>(io: &Arc<I>) -> Result<(), LogFailed> {
-    io.sync_dir().map_err(|source| LogFailed::new("sync", "the log folder", source))
+    io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))
 }

@@ -116,7 +116,7 @@ impl Header {
         out[..HEADER_LEN].copy_from_slice(&self.encode());
         for counter in 1..=2 {
             let mark = self.first_mark(counter);
-            let at = usize::try_from(mark.place()).expect("within the head");
+            let at = usize::try_from(mark.place()).expect("the offset is within the header");
             out[at..at + MARK_LEN].copy_from_slice(&mark.encode());
         }
         out

@@ -130,7 +130,7 @@ impl<I: LogIo> Spares<I> {
         self.next_slot += 1;
         let name = segment::file_name(slot);
         let file = self.io.create(&name).map_err(|source| LogFailed::new("create", &name, source))?;
-        self.io.sync_dir().map_err(|source| LogFailed::new("sync the folder of", &name, source))?;
+        self.io.sync_dir().map_err(|source| LogFailed::new("sync the directory of", &name, source))?;
         Ok(SegmentFile { file, name })
     }
 }

@@ -131,7 +131,7 @@ impl<I: LogIo> LogStore<I> {
         }
         // After a process crash, the data just read may exist only in the page cache. Make it and the file names
         // durable before a watermark covers it.
-        store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log folder", source))?;
+        store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))?;
         store.write_again()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
         if store.room() < record::OPENED_LEN {
@@ -277,8 +277,8 @@ impl<I: LogIo> LogStore<I> {
 
     /// Restarts the log atomically: the old one stays intact until the HardState lists the new segment.
     fn begin_behind(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
-        assert!(index > self.shared.index().base().0, "the log does not go back to entry {index}");
-        assert!(term <= self.hard.now().hard_state.term, "an archive of a later term than the HardState's");
+        assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
+        assert!(term <= self.hard.now().hard_state.term, "the snapshot's term exceeds the HardState's");
         let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
         let active = self.begin(header)?;
         let commit = self.commit.max(index);
@@ -309,8 +309,11 @@ impl<I: LogIo> LogStore<I> {
 
     fn keep(&mut self, state: HardState) -> Result<(), LogFailed> {
         let before = self.hard.now().hard_state;
-        assert!(state.term >= before.term, "the term never goes back");
-        assert!(state.term > before.term || before.vote.is_none() || before.vote == state.vote, "one vote in a term");
+        assert!(state.term >= before.term, "the term never decreases");
+        assert!(
+            state.term > before.term || before.vote.is_none() || before.vote == state.vote,
+            "at most one vote per term"
+        );
         if state.term != before.term || state.vote != before.vote {
             if mutants::is(Mutant::VoteApart) {
                 self.hard.save(|slot| slot.hard_state.vote = state.vote)?;
@@ -345,20 +348,20 @@ impl<I: LogIo> LogStore<I> {
     fn check(&self, entries: &[LogEntry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let index = self.shared.index();
-        assert!(first <= index.last().next(), "no gap: entry {first} behind {}", index.last());
-        assert!(first > index.base().0, "entry {first} was cut away");
+        assert!(first <= index.last().next(), "gap in the log: entry {first} follows {}", index.last());
+        assert!(first > index.base().0, "entry {first} was compacted");
         assert!(first > self.commit.min(index.last()), "entry {first} would replace a committed one");
         let mut term = index.term(LogIndex(first.0 - 1)).expect("between base and last");
         drop(index);
         for (entry, index) in entries.iter().zip(first.0..) {
-            assert!(entry.index.0 == index && entry.term >= term, "entries follow each other");
+            assert!(entry.index.0 == index && entry.term >= term, "entries are consecutive");
             term = entry.term;
         }
     }
 
     fn check_term(&self, entries: &[LogEntry]) {
         let last = entries.last().map(|entry| entry.term);
-        assert!(last <= Some(self.hard.now().hard_state.term), "an entry of a later term than the HardState's");
+        assert!(last <= Some(self.hard.now().hard_state.term), "an entry's term exceeds the HardState's");
     }
 
     /// Writes as many entries as fit in the active segment, and returns their number.
@@ -369,7 +372,7 @@ impl<I: LogIo> LogStore<I> {
         let mut records = Vec::new();
         let mut prev_term = {
             let index = self.shared.index();
-            index.term(LogIndex(entries[0].index.0 - 1)).expect("checked: no gap and not cut")
+            index.term(LogIndex(entries[0].index.0 - 1)).expect("the index was checked to be in the log")
         };
         while taken < entries.len() {
             let rest = &entries[taken..];
@@ -444,7 +447,7 @@ impl<I: LogIo> LogStore<I> {
             chain: active.chain,
         };
         let write = self.io.write_at(&active.file.file, mark.place(), &mark.encode());
-        write.map_err(|source| active.failed("write the mark of", source))?;
+        write.map_err(|source| active.failed("write the sync watermark of", source))?;
         active.mark = mark;
         Ok(())
     }
@@ -488,7 +491,7 @@ impl<I: LogIo> LogStore<I> {
     fn begin(&mut self, header: Header) -> Result<Active<I>, LogFailed> {
         let file = self.spares.take_sized(header.size)?;
         let write = self.io.write_at(&file.file, 0, &header.head());
-        write.map_err(|source| LogFailed::new("write the head of", &file.name, source))?;
+        write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         Ok(Active { file, end: RECORDS, chain: header.seed(), mark: header.first_mark(2), header })
     }

@@ -211,7 +211,7 @@ fn resume_rejects_a_missing_or_different_member() {
     assert!(matches!(empty, StartError::Nothing { found: "it is empty", .. }));
     assert_eq!(empty.exit(), (EXIT_IDENTITY, "empty-data"));
     drop(Node::prepare(config(dir.path())).unwrap());
-    assert!(matches!(refused(resume(None, None)), StartError::Nothing { found: "the member in it never ran", .. }));
+    assert!(matches!(refused(resume(None, None)), StartError::Nothing { found: "its member has never run", .. }));
 
     let node = Node::start(NodeConfig { mode: Mode::FoundThis, ..config(dir.path()) }).unwrap();
     let status = node.status();

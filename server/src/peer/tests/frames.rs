@@ -305,7 +305,7 @@ fn frames_that_expand_excessively_are_rejected() {
         messages(vec![pb::Message { entries: vec![pb::Entry::default(); 1 << 10], ..Default::default() }; 1 << 9]),
     ];
     for bomb in bombs {
-        assert!(matches!(read_all(framed(&bomb), 1).1, WireError::Unexpected("a frame of too many parts")));
+        assert!(matches!(read_all(framed(&bomb), 1).1, WireError::Unexpected("too many elements in a frame")));
     }
     let mut rng = ChaCha8Rng::seed_from_u64(4);
     let empty = |index| LogEntry { index: LogIndex(index), term: Term(1), kind: EntryKind::Normal, data: Bytes::new() };

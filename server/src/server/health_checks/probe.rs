@@ -73,7 +73,7 @@ impl Probe {
             }
         };
         let answered = timeout(Duration::from_millis(self.timeout_ms), asked).await;
-        answered.unwrap_or_else(|_| Err(format!("no answer within {} ms", self.timeout_ms)))
+        answered.unwrap_or_else(|_| Err(format!("no response within {} ms", self.timeout_ms)))
     }
 }
 
@@ -108,12 +108,12 @@ async fn http(url: &str, allowed: &[Targets]) -> Result<(), String> {
     stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
     // Read only as far as `HTTP/1.1 200`.
     let mut begins = [0; 12];
-    stream.read_exact(&mut begins).await.map_err(|_| "no answer of HTTP".to_owned())?;
+    stream.read_exact(&mut begins).await.map_err(|_| "invalid HTTP response".to_owned())?;
     let status = begins.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..)).unwrap_or_default();
     match status {
         [b'2', ..] => Ok(()),
-        [] => Err("no answer of HTTP".to_owned()),
-        status => Err(format!("it answers with {}", status.escape_ascii())),
+        [] => Err("invalid HTTP response".to_owned()),
+        status => Err(format!("HTTP status {}", status.escape_ascii())),
     }
 }
 
@@ -131,7 +131,7 @@ async fn grpc(address: &str, allowed: &[Targets]) -> Result<(), String> {
     .await?;
     match answer.status() {
         ServingStatus::Serving => Ok(()),
-        other => Err(format!("it says {}", other.as_str_name())),
+        other => Err(format!("gRPC health status {}", other.as_str_name())),
     }
 }
 

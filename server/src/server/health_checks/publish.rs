@@ -48,14 +48,14 @@ impl Publication {
     pub(super) fn parse(definition: &KeyValue) -> Result<Option<Self>, String> {
         let Some(record) = checked_record(&definition.value) else {
             return if definition.lease == 0 {
-                Err("it has neither a record nor a lease".to_owned())
+                Err("the check has neither a record nor a lease".to_owned())
             } else {
                 Ok(None)
             };
         };
         let key = definition.key.slice(CHECKS_PREFIX.len()..);
         if key.is_empty() || key.starts_with(CHECKS_PREFIX) {
-            return Err("its key must be conclave/checks/SERVICE/ADDRESS".to_owned());
+            return Err("the check's key must be conclave/checks/SERVICE/ADDRESS".to_owned());
         }
         let limits = serde_json::from_slice(&definition.value).map_err(|error| error.to_string())?;
         Ok(Some(Self { definition: definition.clone(), key, record, limits }))

@@ -185,14 +185,14 @@ fn install_updates_authentication_state() {
 }
 
 #[test]
-#[should_panic(expected = "only exchanged for a later one")]
+#[should_panic(expected = "newer than the current state")]
 fn install_cannot_undo_applied_entries() {
     let mut world = member(Engine::memory(), 60);
     world.state.install_begin(LogIndex(60), Term(2));
 }
 
 #[test]
-#[should_panic(expected = "nothing is applied while another state is on its way")]
+#[should_panic(expected = "no entry is applied during a snapshot installation")]
 fn apply_is_forbidden_during_install() {
     let mut world = member(Engine::memory(), 60);
     let put = world.committed(language::command("put a 1").expect("a command"), "", Term(2));

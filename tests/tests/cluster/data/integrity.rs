@@ -102,7 +102,7 @@ async fn a_member_that_is_alone_says_so_and_keeps_what_it_has() -> Result<()> {
     ensure!(cluster.client(0).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
     cluster.ended(0).await?;
     cluster.start(0)?;
-    ensure!(cluster.logs().contains("no majority can give another"), "{}", cluster.logs());
+    ensure!(cluster.logs().contains("cannot form a quorum to repair it"), "{}", cluster.logs());
     put(&cluster.client(0).await?, "z", "still", 0).await.map(drop)
 }
 
@@ -123,7 +123,7 @@ async fn differing(size: usize, flags: &[&str]) -> Result<Growing> {
 #[tokio::test]
 async fn a_member_that_is_outvoted_heals() -> Result<()> {
     let mut cluster = differing(3, &[]).await?;
-    heals(&mut cluster, 1, "a majority made something else").await?;
+    heals(&mut cluster, 1, "the results of entries").await?;
     put(&cluster.client(1).await?, "no", "alarm", 0).await.map(drop)
 }
 

@@ -128,7 +128,7 @@ async fn three_members_move_with_one_restart() -> Result<()> {
     done(folder.path(), &format!("etcdctl --endpoints={} put a 1", cluster.members[0].client))?;
     let before = cluster.agree().await?;
     let import = format!("conclavectl import etcd-snapshot {}/member/snap/db", cluster.members[0].data_dir.display());
-    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "an etcd runs on it")?;
+    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "etcd is still running on it")?;
     let mut first = cluster.members[0].server.take().context("it runs")?;
     tokio::task::spawn_blocking(move || first.stop()).await??;
     refused(folder.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
@@ -167,9 +167,9 @@ async fn etcd_starts_from_a_backup_and_bad_files_are_refused() -> Result<()> {
     let mut altered = sound.clone();
     altered[sound.len() / 2] ^= 1;
     for (bytes, why) in [
-        (&altered[..], "altered"),
-        (&sound[..sound.len() - 512], "ends too early"),
-        (&sound[8_192..], "no file of etcd"),
+        (&altered[..], "SHA-256 mismatch"),
+        (&sound[..sound.len() - 512], "unexpected end of file"),
+        (&sound[8_192..], "not an etcd snapshot"),
     ] {
         fs::write(folder.join("bad"), bytes)?;
         refused(folder, "conclavectl import etcd-snapshot bad --data-dir=no", why)?;
