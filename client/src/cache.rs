@@ -256,7 +256,7 @@ impl Shared {
                         Err(error) => return error,
                     },
                     Err(error) if is_final(&error) => return error,
-                    Err(error) => tracing::warn!(%error, "a cache is not told of changes, and goes on trying"),
+                    Err(error) => tracing::warn!(%error, "cache watch failed; retrying"),
                 }
                 self.news.send_replace(());
             }
@@ -294,7 +294,7 @@ impl Shared {
                     return Ok(());
                 }
                 Err(error) if is_final(&error) => return Err(error),
-                Err(error) => tracing::warn!(%error, "a cache cannot read its range, and goes on trying"),
+                Err(error) => tracing::warn!(%error, "cache cannot read its range; retrying"),
             }
             tokio::time::sleep(PAUSE).await;
         }

@@ -77,11 +77,11 @@ impl TransportOptions {
             Encryption::Always | Encryption::IfConfigured => self.tls.clone(),
         };
         if tls.is_none() && target.tls == Encryption::Always {
-            return Err("it wants TLS, and no certificates are configured".to_owned());
+            return Err("the endpoint requires TLS, but no certificates are configured".to_owned());
         }
         let scheme = if tls.is_some() { "https" } else { "http" };
         let origin: Uri =
-            format!("{scheme}://{}", target.authority()).parse().map_err(|_| "it is no address".to_owned())?;
+            format!("{scheme}://{}", target.authority()).parse().map_err(|_| "invalid address".to_owned())?;
         // The connector handles TLS, so the transport uses plain `http`.
         let endpoint = transport::Endpoint::from_shared(format!("http://{}", target.authority()))
             .map_err(|error| error.to_string())?

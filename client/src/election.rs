@@ -23,7 +23,7 @@ pub struct Election {
 }
 
 /// Leadership of an election. Dropping it passes leadership to the next candidate.
-#[must_use = "the office is given up when this is dropped"]
+#[must_use = "dropping this resigns the leadership"]
 pub struct Leader {
     guard: Guard,
 }

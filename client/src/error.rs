@@ -54,7 +54,7 @@ pub enum Error {
     #[error("the key {key:?} does not have the format of this recipe ({why}); choose another name or repair the key")]
     Foreign { key: String, why: String },
     /// Nothing was added.
-    #[error("it is full: the limit is {most} items; finish or discard some first")]
+    #[error("the limit of {most} items is reached; finish or discard some first")]
     Full { most: u32 },
     /// Ownership of a job, shard or partition was lost.
     #[error("another worker may have taken over; stop this work")]
@@ -62,7 +62,7 @@ pub enum Error {
     /// Nothing was written.
     #[error("gave up after 100 write conflicts; retry later or use larger batches")]
     Contended,
-    #[error("records of partition {partition} were dropped before they were read: seek to {first} to go on")]
+    #[error("records of partition {partition} were dropped before they were read: seek to {first} to continue")]
     Trimmed { partition: u32, first: u64 },
     #[error("rate limit exceeded; try again in {retry_in:?}")]
     Limited { retry_in: Duration },

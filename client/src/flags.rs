@@ -64,7 +64,7 @@ impl Flags {
             let mut shares = flags.values().flat_map(|flag| [flag.percent, flag.percent_at(0)]);
             shares
                 .find(|share| !(0.0..=100.0).contains(share))
-                .map_or(Ok(()), |share| Err(format!("{share} is not 0 to 100")))
+                .map_or(Ok(()), |share| Err(format!("{share} is not between 0 and 100")))
         });
         Ok(Self { client: client.clone(), config: Config::open(client, name, options).await? })
     }

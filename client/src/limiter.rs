@@ -77,7 +77,7 @@ impl RateLimiter {
     /// [`Error::Limited`], or [`Error::BadArgument`] if `permits` exceeds the burst. After any other error, the permits
     /// may have been consumed.
     pub async fn try_acquire(&self, permits: u32) -> Result<(), Error> {
-        require(permits <= self.rate.burst, "more permits than the burst are never given")?;
+        require(permits <= self.rate.burst, "cannot acquire more permits than the burst size")?;
         let mut attempts = Attempts::default();
         loop {
             let (paid_ns, seen) = self.home.get(PAID).await?;

@@ -196,7 +196,7 @@ fn give_back(session: &Session, left: Left) {
             match line::leave(&session, request.clone()).await {
                 Ok(_) => return session.places().give_back(number),
                 Err(Error::Refused { .. }) => return,
-                Err(error) => tracing::debug!(%error, "a lock is given back later"),
+                Err(error) => tracing::debug!(%error, "cannot release the lock now; will retry"),
             }
         }
     });
@@ -206,7 +206,7 @@ fn give_back(session: &Session, left: Left) {
 ///
 /// Dropping it releases the lock just as quickly, in the background or with the session's next lock request.
 /// [`Guard::release`] also reports whether the lock was still held.
-#[must_use = "the lock is given back when this is dropped"]
+#[must_use = "dropping this releases the lock"]
 pub struct Guard {
     session: Session,
     key: Bytes,

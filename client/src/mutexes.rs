@@ -27,7 +27,7 @@ pub struct Mutexes {
 }
 
 /// Locks that are held together, until this is released or dropped.
-#[must_use = "the locks are given back when this is dropped"]
+#[must_use = "dropping this releases the locks"]
 #[derive(Debug)]
 pub struct Guards(BTreeMap<String, Guard>);
 
@@ -67,7 +67,7 @@ impl Mutexes {
 
 impl Guards {
     /// Returns the guard of the named lock.
-    #[must_use = "it says something of the lock, and does nothing"]
+    #[must_use = "this returns the guard and has no other effect"]
     pub fn get(&self, name: &str) -> Option<&Guard> {
         self.0.get(name)
     }

@@ -31,7 +31,7 @@ impl Options {
     ) -> Result<Self, Error> {
         let key = key.as_ref();
         let private = PrivateKeyDer::from_pem_slice(&read(key)?)
-            .map_err(|_| unusable(key, "it holds no unencrypted private key"))?;
+            .map_err(|_| unusable(key, "no unencrypted private key found"))?;
         let config = trusting(ca.as_ref())?.with_client_auth_cert(certificates(certificate.as_ref())?, private);
         Ok(self.tls(config.map_err(|error| unusable(key, error))?))
     }
@@ -50,7 +50,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let found: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
         .collect::<Result<_, _>>()
         .map_err(|error| unusable(path, error))?;
-    if found.is_empty() { Err(unusable(path, "it holds no certificate")) } else { Ok(found) }
+    if found.is_empty() { Err(unusable(path, "no certificate found")) } else { Ok(found) }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {

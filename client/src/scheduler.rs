@@ -32,9 +32,9 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
-        let wrong = |why: String| Error::BadArgument(format!("{text:?} is no schedule: {why}"));
+        let wrong = |why: String| Error::BadArgument(format!("invalid schedule {text:?}: {why}"));
         let schedule = Self(parsed.map_err(|error| wrong(error.to_string()))?.into());
-        schedule.after(0).map(|_| schedule).ok_or_else(|| wrong("there is no such day".to_owned()))
+        schedule.after(0).map(|_| schedule).ok_or_else(|| wrong("it matches no date".to_owned()))
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Scheduler {
 }
 
 /// A scheduled run, delivered to one process only.
-#[must_use = "without `done` the next run hears that this one was interrupted"]
+#[must_use = "unless `done` is called, the next run sees this one as interrupted"]
 pub struct Run {
     /// When it was due, in seconds since 1970.
     pub time_s: i64,

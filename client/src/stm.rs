@@ -83,7 +83,7 @@ impl Stm {
             return Ok(written.clone());
         }
         if !self.reads.contains_key(&key) {
-            require(self.reads.len() < MAX_KEYS, "a transaction reads 128 keys at most")?;
+            require(self.reads.len() < MAX_KEYS, "a transaction may read at most 128 keys")?;
             let read = self.home.read([txn::read_at(key.clone(), self.revision)]).await;
             self.is_compacted |= matches!(read, Err(Error::Compacted));
             let ([mut found], revision) = read?;
@@ -105,7 +105,7 @@ impl Stm {
         if self.writes.is_empty() {
             return Ok(true);
         }
-        require(self.writes.len() <= MAX_KEYS, "a transaction writes 128 keys at most")?;
+        require(self.writes.len() <= MAX_KEYS, "a transaction may write at most 128 keys")?;
         let unchanged = |key: &Bytes| match self.reads.get(key) {
             Some(found) => txn::written_at(key.clone(), found.as_ref().map_or(0, |kv| kv.mod_revision)),
             None => txn::none_written_after(Keys::one(key.clone()), self.revision),

@@ -88,7 +88,7 @@ pub(crate) fn instead_of(kv: &KeyValue, mut writes: Vec<RequestOp>) -> RequestOp
 }
 
 pub(crate) fn check_batch(size: usize) -> Result<(), Error> {
-    require((1..=MAX_BATCH).contains(&size), "a batch has 1 to 64")
+    require((1..=MAX_BATCH).contains(&size), "a batch must have 1 to 64 items")
 }
 
 pub(crate) fn delete(keys: Keys) -> RequestOp {

@@ -88,13 +88,15 @@ impl TryFrom<Stated> for Context {
             return Err("`endpoints` is empty".to_owned());
         }
         if stated.cert.is_some() != stated.key.is_some() {
-            return Err("`cert` and `key` belong together".to_owned());
+            return Err("`cert` and `key` must be set together".to_owned());
         }
         if stated.user.as_ref().is_some_and(|user| user.contains(':')) {
-            return Err("`user` is a name alone: see `password-file` and `password-command`".to_owned());
+            return Err("`user` must not include a password; use `password-file` or `password-command`".to_owned());
         }
         let password = match (stated.password_file, stated.password_command) {
-            (Some(_), Some(_)) => return Err("`password-file` and `password-command` exclude each other".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("`password-file` and `password-command` are mutually exclusive".to_owned());
+            }
             (Some(file), None) => Some(Secret::PasswordFile(file)),
             (None, command) => command.map(Secret::PasswordCommand),
         };
@@ -169,8 +171,9 @@ impl File {
     pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             let all = self.contexts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-            let all = if all.is_empty() { "none; `conclavectl context set` makes one".to_owned() } else { all };
-            Failure::new(code::ERROR, format!("there is no context {name:?}")).hint(format!("There are: {all}."))
+            let all = if all.is_empty() { "none; create one with `conclavectl context set`".to_owned() } else { all };
+            Failure::new(code::ERROR, format!("there is no context {name:?}"))
+                .hint(format!("Available contexts: {all}."))
         })
     }
 
@@ -318,7 +321,7 @@ endpoints = ["https://m1:2379"]
         let globals = filled("--cert=/mine --user=bob", &[]).unwrap();
         assert_eq!((globals.cert.as_str(), globals.key.as_str(), globals.user.as_str()), ("/mine", "", "bob"));
         assert_eq!((globals.secret, filled("--password=x", &[]).unwrap().secret), (None, None));
-        assert!(filled("--context=moon", &[]).unwrap_err().to_string().contains("There are: lab, prod."));
+        assert!(filled("--context=moon", &[]).unwrap_err().to_string().contains("Available contexts: lab, prod."));
     }
 
     #[test]
@@ -353,8 +356,8 @@ endpoints = ["https://m1:2379"]
             ("[contexts.a]\nendpoints = [\"a:1\"]\nendpoints = []\n", "f, line 3: duplicate key"),
             ("\n\ncurrent = \"b\"\n", "f, line 3: there is no context \"b\""),
             ("[contexts.b]\n\n[contexts.a]\nendpoints = [\"a\"]\n", "f, line 3: endpoint \"a\" has no port"),
-            ("[contexts.a]\ncert = \"/c\"\n", "f, line 1: `cert` and `key` belong together"),
-            ("[contexts.a]\nuser = \"a:secret\"\n", "f, line 1: `user` is a name alone"),
+            ("[contexts.a]\ncert = \"/c\"\n", "f, line 1: `cert` and `key` must be set together"),
+            ("[contexts.a]\nuser = \"a:secret\"\n", "f, line 1: `user` must not include a password"),
             ("[contexts.a]\npassword-file = \"/c\"\n", "f, line 1: a password needs a `user`"),
             ("contexts = 1", "f, line 1: invalid type"),
         ] {

@@ -88,8 +88,8 @@ impl fmt::Display for Failure {
 const HINTS: &[(&str, &str)] = &[
     (
         "mvcc: database space exceeded",
-        "Writes are refused until space is free: compact (`conclavectl compaction REVISION`), delete what is not \
-         needed, then `conclavectl alarm disarm`. `conclavectl status` shows sizes and the quota.",
+        "Writes are rejected until space is free: compact (`conclavectl compaction REVISION`), delete unneeded keys, \
+         then `conclavectl alarm disarm`. `conclavectl status` shows sizes and the quota.",
     ),
     (
         "required revision has been compacted",
@@ -120,7 +120,7 @@ const HINTS: &[(&str, &str)] = &[
     ("user name is empty", "Authentication is enabled: use --user NAME:PASSWORD."),
     (
         "authentication failed, invalid user ID or password",
-        "Check --user and --password; names and passwords are exact.",
+        "Check --user and --password; names and passwords are case-sensitive.",
     ),
     ("permission denied", "An administrator can grant access with `role grant-permission`."),
     ("can only promote a learner member which is in sync", "It is still catching up: try again in a moment."),
@@ -129,7 +129,7 @@ const HINTS: &[(&str, &str)] = &[
         "etcdserver: unhealthy cluster",
         "Every voter must be up and connected first; `conclavectl status` shows which are not.",
     ),
-    ("too many learner members", "Promote or remove the learner that is there, or raise --max-learners."),
+    ("too many learner members", "Promote or remove the existing learner, or raise --max-learners."),
     ("Peer URLs already exists", "A member with this URL is listed by `conclavectl member list`."),
     ("etcdserver: member not found", "`conclavectl member list` shows the members and their ids (hexadecimal)."),
     (

@@ -168,7 +168,7 @@ async fn show(asked: Show) -> Done {
         }
         match plan(&look.seen) {
             Plan::Act(act) => println!("{name}: {:?}\n  because {}", act.step, act.why),
-            Plan::Wait(what) => println!("{name}: waits for {what}"),
+            Plan::Wait(what) => println!("{name}: waiting for {what}"),
             Plan::Blocked(why) => println!("{name}: {:?}: {}\n  {}", why.reason, why.message, why.what_to_do),
             Plan::Settled => println!("{name}: nothing to do"),
         }

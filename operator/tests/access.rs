@@ -93,8 +93,8 @@ fn invalid_users_are_rejected() {
         ConclaveUser::new(name, serde_json::from_value(spec).unwrap()).validate_cel().unwrap_err().to_string()
     };
     assert!(refused("root", json!([])).contains("reserved"));
-    assert!(refused("a", json!([{ "access": "Read" }])).contains("either one `key`"));
-    assert!(refused("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("either one `key`"));
+    assert!(refused("a", json!([{ "access": "Read" }])).contains("exactly one of `key`"));
+    assert!(refused("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("exactly one of `key`"));
     let mut moved = user("a", &json!([]));
     moved.spec.cluster = "books".to_owned();
     assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));

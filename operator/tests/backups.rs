@@ -123,7 +123,7 @@ fn missed_runs_cause_one_catch_up_backup() {
     assert_eq!(mondays.due(0, ENDED_S), Some(last_s - 11 * hour - hour / 2));
     assert_eq!(mondays.after(ENDED_S), Some(last_s - 11 * hour - hour / 2 + 7 * day));
     for (schedule, why) in
-        [("0 0 30 2 *", "no such day"), ("60 * * * *", "60"), ("0 0 * * * *", "5 fields"), ("", "empty")]
+        [("0 0 30 2 *", "matches no date"), ("60 * * * *", "60"), ("0 0 * * * *", "5 fields"), ("", "empty")]
     {
         let said = Times::read(schedule).unwrap_err();
         assert!(said.contains(why), "{schedule:?}: {said}");

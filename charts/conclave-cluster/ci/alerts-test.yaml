@@ -1,4 +1,4 @@
-# When the alerts of files/alerts.yaml speak, and when not: `promtool test rules`, called by scripts/charts.sh, with the names of
+# Tests when the alerts in files/alerts.yaml fire. scripts/charts.sh runs `promtool test rules` with the names of
 # ci/all-values.yaml: the cluster `orders` of five members in the namespace `trial`.
 rule_files: [rules.yaml]
 evaluation_interval: 1m

@@ -1,4 +1,4 @@
-# Everything that is off by default, and a name for all that has one.
+# Enables every optional feature and overrides every name.
 replicas: 2
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullSecrets: [{name: registry}]}
 log: {filter: "info,conclave_operator=debug", json: true}

@@ -3349,7 +3349,7 @@ spec:
                   - access
                   type: object
                   x-kubernetes-validations:
-                  - message: "name either one `key`, or the `prefix` that keys begin with; `prefix: \"\"` is all keys"
+                  - message: "set exactly one of `key` and `prefix`; `prefix: \"\"` matches all keys"
                     rule: has(self.key) != has(self.prefix)
                 maxItems: 64
                 type: array

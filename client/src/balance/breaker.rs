@@ -56,7 +56,7 @@ enum State {
 
 /// Permission to make one call. Return it with the call's outcome.
 #[derive(Debug)]
-#[must_use = "the breaker learns from how the call ends"]
+#[must_use = "report the call's outcome to the breaker"]
 pub struct Permit {
     era: u64,
 }

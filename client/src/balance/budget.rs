@@ -46,7 +46,7 @@ impl RetryBudget {
     }
 
     /// Deducts one retry from the budget. Returns false if the budget is exhausted.
-    #[must_use = "without the budget's leave, the retry must not go out"]
+    #[must_use = "send the retry only if the budget allows it"]
     pub fn withdraw(&mut self, now: Instant) -> bool {
         self.advance(now);
         let balance = self.slots.iter().fold(self.reserve, |sum, slot| sum.saturating_add(*slot));

@@ -7,7 +7,7 @@ pub enum Error {
     #[error("no instance is registered")]
     NoInstances,
     /// Health checks or [`Outliers`](super::Outliers) excluded every instance.
-    #[error("none of the {instances} instances is healthy: each is reported so, or was ejected")]
+    #[error("none of the {instances} instances is healthy: each was reported unhealthy or ejected")]
     NoneHealthy { instances: usize },
     /// All healthy instances are draining.
     #[error("all {healthy} healthy instances have weight 0, so none takes new calls")]
@@ -16,15 +16,15 @@ pub enum Error {
     #[error("no other instance can take the call: {tried} were tried")]
     NoOther { tried: usize },
     /// The update contains a duplicate ID. The previous set is kept.
-    #[error("instance {id:?} is named twice")]
+    #[error("instance {id:?} is listed twice")]
     NamedTwice { id: String },
     /// The update is too large. The previous set is kept.
-    #[error("{instances} instances are too many: a balancer holds {max}")]
+    #[error("too many instances: {instances}; the limit is {max}")]
     TooManyInstances { instances: usize, max: usize },
-    #[error("{setting} is {value}, and must be from {min} to {max}")]
+    #[error("{setting} is {value}, but must be from {min} to {max}")]
     OutOfRange { setting: &'static str, value: f64, min: f64, max: f64 },
     /// A [`CircuitBreaker`](super::CircuitBreaker) is rejecting calls.
-    #[error("the circuit is open, for another {retry_after:?}")]
+    #[error("the circuit is open for another {retry_after:?}")]
     CircuitOpen { retry_after: Duration },
 }
 

@@ -27,7 +27,7 @@ impl Instance {
 /// The instance chosen for a call. Hold it while the call runs: the call counts as in flight until this is dropped,
 /// including by cancellation or panic.
 #[derive(Debug)]
-#[must_use = "a call that nobody holds is not in flight"]
+#[must_use = "the call counts as in flight only until this is dropped"]
 pub struct Pick(Arc<Calls>);
 
 impl Pick {

@@ -115,7 +115,7 @@ impl Outliers {
     }
 
     /// Records a call's outcome. Returns true if the instance was ejected and the balancer needs an update.
-    #[must_use = "the balancer must be told of an ejection"]
+    #[must_use = "pass the ejection to the balancer"]
     pub fn record(&mut self, id: &str, success: bool, now: Instant) -> bool {
         // Ignore calls that started before the ejection.
         let Some(record) = self.records.get_mut(id).filter(|record| !record.is_ejected()) else { return false };
@@ -127,7 +127,7 @@ impl Outliers {
 
     /// Ends expired ejections, and compares success rates once per interval. Call about every second. Returns true if
     /// the balancer needs an update.
-    #[must_use = "the balancer must be told who came back"]
+    #[must_use = "pass the restored instances to the balancer"]
     pub fn sweep(&mut self, now: Instant) -> bool {
         let mut changed = self.release(now);
         if now.saturating_duration_since(self.compared) < self.settings.interval {

@@ -72,7 +72,7 @@ pub async fn time_out(id: &str, reachable: &[&dyn Participant]) -> Result<Stage,
         for participant in reachable {
             let stage = participant.advance(id, goal).await?;
             if stage != goal && stage != outcome {
-                return Err(format!("somebody else decides too: one participant is {stage:?}"));
+                return Err(format!("conflicting decision by another coordinator: one participant is {stage:?}"));
             }
         }
     }

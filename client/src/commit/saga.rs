@@ -100,7 +100,7 @@ impl Saga {
     /// # Errors
     /// [`Error::BadArgument`], [`Error::Foreign`], or any request error.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: SagaOptions) -> Result<Self, Error> {
-        require(options.attempts > 0, "a step needs an attempt")?;
+        require(options.attempts > 0, "a step needs at least one attempt")?;
         let home = Home::new(store, name);
         home.declare(RECIPE, json!({}), None).await?;
         Ok(Self { journal: Journal(home), options, steps: Vec::new() })
@@ -132,7 +132,7 @@ impl Saga {
         let are_distinct = (0..steps.len()).all(|step| !steps[..step].contains(&steps[step]));
         require(
             (1..=MAX_BATCH).contains(&steps.len()) && are_distinct,
-            "a saga has 1 to 64 steps, each with a name of its own",
+            "a saga must have 1 to 64 steps with unique names",
         )?;
         self.drive(session, id, Some(SagaRecord { steps, input, ..SagaRecord::default() })).await
     }

@@ -102,7 +102,10 @@ impl TwoPhase {
     pub async fn run(&self, session: &dyn Lease, id: &str, works: &[(&str, Value)]) -> Result<Transaction, Error> {
         // Prepare in name order, so that one of two conflicting transactions gets all its locks.
         let sorted: BTreeMap<_, _> = works.iter().map(|(name, work)| ((*name).to_owned(), work)).collect();
-        require(!works.is_empty() && sorted.len() == works.len(), "there must be participants, and each only once")?;
+        require(
+            !works.is_empty() && sorted.len() == works.len(),
+            "a transaction needs at least one participant, and no duplicates",
+        )?;
         sorted.keys().try_for_each(|name| self.participant(name).map(drop))?;
         let first = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
         let (entry, mut state) = match self.journal.take(session, id, Some(first)).await? {
@@ -162,7 +165,7 @@ impl TwoPhase {
             } else if stages.contains(&Stage::Committed) || state.waiting.is_empty() {
                 state.stage = Stage::Committed;
             } else {
-                let blocked = entry.blocked(format_args!("it waits for {:?}", state.waiting));
+                let blocked = entry.blocked(format_args!("waiting for {:?}", state.waiting));
                 return entry.leave(&state).await.and(Err(blocked));
             }
             decide(&entry, &state).await?;
@@ -176,7 +179,7 @@ impl TwoPhase {
         }
         let noted = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.leave(&state).await };
         if let Err(error) = noted {
-            tracing::debug!(%error, "a transaction is decided, and will be told again");
+            tracing::debug!(%error, "transaction decision not delivered; will retry");
         }
         split.map_or(Ok(state), Err)
     }

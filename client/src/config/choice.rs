@@ -78,7 +78,7 @@ impl<T: DeserializeOwned> Reader<T> {
         let value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
         // A validator panic must not stop later values from being read.
         let checked = catch_unwind(AssertUnwindSafe(|| (self.check)(&value)));
-        checked.unwrap_or_else(|_| Err("the function that checks it panicked".to_owned())).map(|()| value)
+        checked.unwrap_or_else(|_| Err("the validation function panicked".to_owned())).map(|()| value)
     }
 
     pub(super) fn read(&self, kv: &KeyValue) -> Result<Version<T>, Error> {
@@ -115,7 +115,7 @@ impl<T: DeserializeOwned> Reader<T> {
         let ((mut current, text), is_staged) = found.unwrap_or((kept, former.is_staged));
         current.seen = written(now);
         if let Some(error) = rejection.as_ref().filter(|_| !same(&rejection, &former.rejection)) {
-            tracing::warn!(config = self.name, %error, "a configuration is not taken, and the one before stays");
+            tracing::warn!(config = self.name, %error, "rejected new configuration; keeping the previous one");
         }
         Chosen { current, text, is_staged, rejection, staged, ended: former.ended.clone() }
     }
@@ -132,7 +132,7 @@ impl<T: DeserializeOwned> Reader<T> {
             .and_then(|text| text.trim().parse().ok())
             .filter(|percent| *percent <= 100);
         percent.unwrap_or_else(|| {
-            let why = "its percentage is no number from 0 to 100".to_owned();
+            let why = "the percentage must be a number from 0 to 100".to_owned();
             *rejection = Some(Error::Rejected { revision: kv.mod_revision, why });
             0
         })

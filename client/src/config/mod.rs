@@ -282,7 +282,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         let now = Listing { kvs: txn::found(answer), revision };
         match cache.wait_for_revision(revision).await {
             Ok(()) => self.shared.look(),
-            Err(error) => tracing::debug!(%error, "a configuration is seen later than it was written"),
+            Err(error) => tracing::debug!(%error, "written configuration is not visible yet"),
         }
         // An attempt whose response was lost may already have applied the change.
         let is_so = |(key, text): &(&str, Option<Bytes>)| {
@@ -316,7 +316,7 @@ impl<T: DeserializeOwned> Shared<T> {
                 () = self.chosen.closed() => return,
             };
             if let Some(error) = ended {
-                tracing::error!(config = self.name, %error, "a configuration is not followed any more");
+                tracing::error!(config = self.name, %error, "stopped watching configuration");
                 return self.chosen.send_modify(|chosen| chosen.ended = Some(error));
             }
         }

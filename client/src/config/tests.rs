@@ -60,7 +60,7 @@ fn the_last_good_value_stays() {
         ("{", "invalid type"),
         ("-1", "invalid value"),
         ("100", "it is too large"),
-        ("13", "the function that checks it panicked"),
+        ("13", "the validation function panicked"),
         ("\u{1}", "expected value"),
     ] {
         assert_eq!(store.set(&[("value", text)]), (6, false), "{text}");

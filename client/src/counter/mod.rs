@@ -69,7 +69,9 @@ impl Counter {
     pub async fn add(&self, amount: i64) -> Result<i64, Error> {
         let added = if amount == 0 { self.get().await } else { self.write(amount).await };
         added.map_err(|error| match error {
-            Error::Compacted => Error::Unknown("history was compacted before it could be seen there".to_owned()),
+            Error::Compacted => {
+                Error::Unknown("the history was compacted before the write could be confirmed".to_owned())
+            }
             error => error,
         })
     }
@@ -126,7 +128,7 @@ impl Counter {
             Some(seen) => Ok(seen),
             None => {
                 self.get().await?;
-                Ok((*locked(&self.seen)).expect("it was just noted"))
+                Ok((*locked(&self.seen)).expect("the entry was just inserted"))
             }
         }
     }

@@ -29,7 +29,7 @@ pub struct DoubleBarrier {
 }
 
 /// Membership in a round. Dropping it leaves without waiting for the others.
-#[must_use = "who drops this has left"]
+#[must_use = "dropping this leaves the barrier"]
 pub struct Entered {
     place: MemberKey,
     all: Cache,
@@ -143,7 +143,7 @@ impl Drop for MemberKey {
             while session.state() != State::Lost {
                 match session.client().txn_again(departure.clone()).await {
                     Ok(_) | Err(Error::Refused { .. }) => return,
-                    Err(error) => tracing::debug!(%error, "a member leaves a barrier later"),
+                    Err(error) => tracing::debug!(%error, "cannot leave the barrier now; will retry"),
                 }
             }
         });

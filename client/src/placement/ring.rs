@@ -151,7 +151,7 @@ impl Ring {
     /// [`Error::BadArgument`]; otherwise the same as [`Ring::placement`].
     pub async fn plan(&self, nodes: &BTreeMap<String, u32>) -> Result<Vec<Move>, Error> {
         check_slots("nodes", nodes.len().try_into().unwrap_or(0))?;
-        require(nodes.values().any(|weight| *weight > 0), "no node has any weight")?;
+        require(nodes.values().any(|weight| *weight > 0), "at least one node needs a weight above 0")?;
         nodes.keys().try_for_each(|name| check_name("the name of a node", name))?;
         Ok(self.change(|now| Ok(now.planned(nodes))).await?.moves())
     }

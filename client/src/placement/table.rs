@@ -38,7 +38,9 @@ impl Table {
         let seeds: Vec<_> = nodes.iter().map(|(name, _)| xxh64(name.as_bytes(), 0)).collect();
         let mut choose = |slot: u32| {
             let open = (0..nodes.len()).filter(|node| room[*node] > 0);
-            let node = open.max_by_key(|node| xxh64(&slot.to_le_bytes(), seeds[*node])).expect("shares add up to all");
+            let node = open
+                .max_by_key(|node| xxh64(&slot.to_le_bytes(), seeds[*node]))
+                .expect("the shares add up to the total");
             room[node] -= 1;
             node
         };

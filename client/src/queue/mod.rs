@@ -169,7 +169,7 @@ impl Queue {
         }
         let mut keys = BTreeSet::new();
         for key in jobs.iter().filter_map(|job| job.key.as_deref()) {
-            check_name("a key", key).and(require(keys.insert(key), "two jobs of a batch have one key"))?;
+            check_name("a key", key).and(require(keys.insert(key), "two jobs in the batch have the same key"))?;
         }
         let mut attempts = Attempts::default();
         loop {

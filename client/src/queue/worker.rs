@@ -132,7 +132,9 @@ impl Worker {
         if let Some(kv) = later.kvs.first() {
             let at_ms = home.rest(kv).split('/').next().and_then(|ms| ms.parse::<u64>().ok());
             quiet.at_most(
-                at_ms.ok_or_else(|| Error::foreign(kv, "it has no time"))?.saturating_sub(home.store.wall_ms()),
+                at_ms
+                    .ok_or_else(|| Error::foreign(kv, "the key has no due time"))?
+                    .saturating_sub(home.store.wall_ms()),
             );
         }
         let ripe = due.kvs.iter().map(|kv| Ok(txn::instead_of(kv, vec![decode::<Ticket>(kv)?.waits(home, 0)])));

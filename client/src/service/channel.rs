@@ -142,7 +142,7 @@ impl Channel {
                         Ok(()) => task.learn(&service),
                         // Keep using the known instances.
                         Err(error) => {
-                            tracing::error!(%error, "a channel hears nothing more of its service");
+                            tracing::error!(%error, "channel stopped receiving service updates");
                             let _ = (&mut dropped).await;
                             return;
                         }
@@ -160,7 +160,7 @@ impl State {
     fn update(&mut self, now: Instant) {
         let instances = self.outliers.update(&self.discovered, now);
         if let Err(error) = self.balancer.update(instances) {
-            tracing::error!(%error, "a channel goes on with the instances that it knew");
+            tracing::error!(%error, "cannot update the channel's instances; keeping the previous set");
         }
     }
 
@@ -174,7 +174,7 @@ impl State {
     fn ended(&mut self, id: &str, permit: Option<Permit>, code: Code) {
         let (now, is_fine) = (Instant::now(), !is_its_fault(code));
         if self.outliers.record(id, is_fine, now) {
-            tracing::warn!(instance = id, "an instance fails, and is left alone for a while");
+            tracing::warn!(instance = id, "temporarily ejected a failing instance");
             self.update(now);
         }
         if let (Some(breaker), Some(permit)) = (&mut self.breaker, permit) {
@@ -281,7 +281,7 @@ impl Shared {
         let pick = state.balancer.pick_other(key, tried).map_err(refuse)?;
         let link = state.links.get(pick.id()).map(|(_, link)| link.clone());
         tried.push(pick);
-        link.unwrap_or_else(|| Err("it has just left".to_owned())).map_err(Status::unavailable)
+        link.unwrap_or_else(|| Err("the instance was just deregistered".to_owned())).map_err(Status::unavailable)
     }
 
     /// Races `first` against a hedge sent after `delay`. Returns the winner's index in `tried` and its response.

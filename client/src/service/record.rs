@@ -28,11 +28,11 @@ pub struct Record {
 /// Why a record is ignored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
-    #[error("it has {0} bytes, and may have {MAX_BYTES}")]
+    #[error("the record has {0} bytes; the limit is {MAX_BYTES}")]
     TooLong(usize),
-    #[error("it is not the JSON of an instance: {0}")]
+    #[error("invalid instance JSON: {0}")]
     Json(String),
-    #[error("it has no address")]
+    #[error("the record has no address")]
     NoAddress,
 }
 

@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Keeps an instance discoverable until dropped.
 ///
 /// It has its own session. If the session is lost or the key is deleted, the instance registers again.
-#[must_use = "the instance is gone when this is dropped"]
+#[must_use = "dropping this deregisters the instance"]
 pub struct Registration {
     record: watch::Sender<Record>,
     /// The record that others see.
@@ -119,7 +119,7 @@ impl Keeper {
                 biased;
                 _ = &mut leaving => return session.close().await,
                 () = session.ended() => {
-                    tracing::warn!(service = &*self.service, "the session of an instance was lost; it registers again");
+                    tracing::warn!(service = &*self.service, "instance lost its session; registering again");
                     self.said.send_replace(None);
                     session = tokio::select! {
                         _ = &mut leaving => return,
@@ -132,7 +132,7 @@ impl Keeper {
                 _ = self.record.changed() => {
                     let (former, record) = (self.said.borrow().clone(), self.record.borrow_and_update().clone());
                     if let Err(error) = self.say(&session, former, record).await {
-                        tracing::warn!(service = &*self.service, %error, "an instance cannot say what is new of it, and goes on trying");
+                        tracing::warn!(service = &*self.service, %error, "cannot update instance; retrying");
                         self.record.mark_changed();
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -146,7 +146,7 @@ impl Keeper {
             match self.say_first().await {
                 Ok(session) => return session,
                 Err(error) => {
-                    tracing::warn!(service = &*self.service, %error, "an instance cannot register, and goes on trying")
+                    tracing::warn!(service = &*self.service, %error, "cannot register instance; retrying")
                 }
             }
             tokio::time::sleep(PAUSE).await;

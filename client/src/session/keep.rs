@@ -146,7 +146,7 @@ impl Keeper {
                     }
                     Ok(None) => return End::Broken,
                     Err(status) => {
-                        tracing::debug!(session = self.session, %status, "a stream of a session broke");
+                        tracing::debug!(session = self.session, %status, "session stream failed");
                         return End::Broken;
                     }
                 },

@@ -116,7 +116,7 @@ impl Home {
         let (about, seen) = self.get::<About<serde_json::Value>>("about").await?;
         match about {
             Some(about) if about.recipe != recipe => {
-                Err(self.foreign(format!("it says {}, not {recipe}", about.recipe)))
+                Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)))
             }
             Some(about) if about.version != VERSION => {
                 Err(self.foreign(format!("its layout has version {}: use a later library", about.version)))
@@ -180,7 +180,7 @@ impl Attempts {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("our own types, whose maps have plain keys").into()
+    serde_json::to_vec(value).expect("recipe types serialize to JSON").into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T, Error> {

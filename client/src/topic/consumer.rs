@@ -38,7 +38,7 @@ impl Topic {
     /// [`Error::BadArgument`].
     pub fn group(&self, group: &str) -> Result<Assigner, Error> {
         check_name("the name of a group", group)
-            .and(require(!group.contains('/'), "the name of a group has a slash"))?;
+            .and(require(!group.contains('/'), "a group name must not contain a slash"))?;
         Ok(Assigner { home: self.home.below(format_args!("group/{group}")), shards: self.options.partitions })
     }
 
@@ -63,7 +63,7 @@ impl Topic {
             let number = home.rest(kv).rsplit('/').next().and_then(|number| number.parse::<usize>().ok());
             number
                 .filter(|number| *number < self.options.partitions as usize)
-                .ok_or_else(|| Error::foreign(kv, "no partition"))
+                .ok_or_else(|| Error::foreign(kv, "invalid partition number"))
         };
         for kv in &extents.kvs {
             all[partition(kv)?].kept = decode::<Extent>(kv)?.offsets();
@@ -104,7 +104,7 @@ pub struct Consumer {
 }
 
 /// Consecutive records of one partition, redelivered until committed.
-#[must_use = "what is not committed is given again"]
+#[must_use = "uncommitted records are delivered again"]
 pub struct Batch {
     /// The partition's number, fencing token and ownership state.
     pub partition: Shard,

@@ -93,7 +93,10 @@ impl Topic {
     /// [`Error::BadArgument`], also if it exists with a different partition count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TopicOptions) -> Result<Self, Error> {
         check_slots("partitions", options.partitions)?;
-        require(options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0, "nothing would be kept")?;
+        require(
+            options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0,
+            "retention limits must be above 0",
+        )?;
         let home = Home::new(store, name);
         home.declare(RECIPE, json!(options), Some("partitions")).await?;
         Ok(Self { home, options })

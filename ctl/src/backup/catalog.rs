@@ -79,7 +79,7 @@ pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
             });
         }
         if let Some(done) = tasks.join_next().await {
-            let (name, state) = done.expect("it does not panic and is not aborted");
+            let (name, state) = done.expect("the task neither panics nor is aborted");
             if let Some(state) = state? {
                 catalog.backups.push(Entry { name, state });
             }
@@ -120,8 +120,8 @@ async fn manifest(
     };
     Ok(Some(match archive {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
-        Some(bytes) => Err(format!("its archive has {bytes} bytes instead of {}", manifest.archive.bytes)),
-        None => Err("its archive is missing".to_owned()),
+        Some(bytes) => Err(format!("its snapshot has {bytes} bytes instead of {}", manifest.archive.bytes)),
+        None => Err("its snapshot is missing".to_owned()),
     }))
 }
 

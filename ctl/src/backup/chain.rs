@@ -200,8 +200,8 @@ pub(crate) async fn read_increments(
                 "Restoring with --to-revision={intact} avoids this increment, and leaves out the later writes up to revision {last}."
             ))
         };
-        let next = under_way.pop_front().expect("each is requested before its turn");
-        let (first, bytes) = next.await.expect("it does not panic and is not aborted").map_err(explain)?;
+        let next = under_way.pop_front().expect("each increment is requested before it is needed");
+        let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
         if first > std::mem::replace(&mut reached, one.last) {
             return Err(explain(one.bad(place, &"the preceding increment is missing")));
         }

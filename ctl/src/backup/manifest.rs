@@ -111,7 +111,7 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = serde_json::to_vec_pretty(self).expect("text, numbers and a time always become JSON");
+        let mut bytes = serde_json::to_vec_pretty(self).expect("the manifest serializes to JSON");
         bytes.push(b'\n');
         bytes
     }

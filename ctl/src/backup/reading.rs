@@ -31,15 +31,15 @@ pub(crate) async fn read(
         Failure::new(code::ERROR, format!("{name} in {}: {why}", place.shown()))
             .hint("Do not restore it. Take another backup, and keep the older ones.")
     };
-    let object = place.look(&name.object(Part::Archive)).await?.ok_or_else(|| bad("its archive is missing"))?;
+    let object = place.look(&name.object(Part::Archive)).await?.ok_or_else(|| bad("its snapshot is missing"))?;
     if object.bytes != manifest.archive.bytes {
-        return Err(bad(&format!("its archive has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
+        return Err(bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
     }
     let (mut judge, mut digest, mut keys) = (Passing::new(), Context::new(&SHA256), 0);
     let mut ahead = fetch(place, &object, 0);
     let (mut at, mut opener) = (0, place.keys.opener());
     while at < object.bytes {
-        let piece = ahead.await.expect("it does not panic and is not aborted");
+        let piece = ahead.await.expect("the task neither panics nor is aborted");
         let piece = piece.map_err(|error| place.failed(Doing::Reading, &error))?;
         at += piece.len() as u64;
         ahead = fetch(place, &object, at);
@@ -51,7 +51,7 @@ pub(crate) async fn read(
     ahead.abort();
     let meta = judge.finish(&mut |records| count(&mut keys, &records)).map_err(|why| bad(&why.to_string()))?;
     if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
-        return Err(bad("its archive does not match the manifest's SHA-256"));
+        return Err(bad("its snapshot does not match the manifest's SHA-256"));
     }
     let says = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);

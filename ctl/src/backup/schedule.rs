@@ -41,7 +41,8 @@ impl Pulse {
         let mut text = String::new();
         let mut gauge = |name: &str, help: &str, value: String| {
             let name = format!("conclave_backup_{name}");
-            writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").expect("a string takes all");
+            writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}")
+                .expect("writing to a String cannot fail");
         };
         for (name, help, time) in [
             (

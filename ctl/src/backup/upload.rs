@@ -71,7 +71,7 @@ impl Upload {
         }
         let parts = self.parts.as_mut().expect("it was just made");
         if self.sent == MAX_PARTS {
-            let text = format!("the archive is longer than {MAX_PARTS} parts of {} bytes", self.part);
+            let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part);
             return Err(Failure::new(code::ERROR, text)
                 .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }

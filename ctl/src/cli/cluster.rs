@@ -75,7 +75,7 @@ Examples:
     },
 }
 
-/// `cluster …`: what etcd's API has no call for. Not under `member`, whose subcommands may be shortened as etcdctl's.
+/// `cluster …`: operations that etcd's API lacks. Separate from `member`, so that etcdctl's abbreviations still work there.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Cluster {
     /// Show the replication progress of each member

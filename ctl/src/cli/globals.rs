@@ -12,7 +12,7 @@ pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// Over these flags in help texts.
 pub(crate) const GLOBAL: &str = "Global options";
 
-/// How to reach the cluster, who asks, and how answers are shown.
+/// Connection, authentication and output options.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = GLOBAL)]
 pub(crate) struct Globals {
@@ -106,11 +106,11 @@ pub(crate) struct Globals {
     #[arg(long, global = true, hide_short_help = true)]
     pub(crate) debug: bool,
 
-    /// The flags that somebody gave, without their dashes.
+    /// The flags that were set explicitly, without their dashes.
     #[arg(skip)]
     pub(crate) said: BTreeMap<String, SaidBy>,
 
-    /// Where the password of `user` is to be had, if a context says that.
+    /// The source of the password for `user`, if the context has one.
     #[arg(skip)]
     pub(crate) secret: Option<Secret>,
 }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::value;
 
-/// Where else metrics are.
+/// Alternative metrics endpoints.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Metrics {
     /// Metrics URLs, separated by commas, if they differ from the client URLs

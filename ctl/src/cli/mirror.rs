@@ -7,17 +7,16 @@ use clap::{ArgAction, Args};
 use super::value;
 
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   conclavectl make-mirror other:2379                           all keys, and each change from then on
   conclavectl make-mirror other:2379 --prefix=/app/ --dest-prefix=/copy/
 
-Runs until it is stopped, and says every 30 seconds how many changes it has copied. What one revision changed is changed together. It
-goes on by itself when members on either side come and go. Leases are not copied: a key goes there when it goes here.")]
+Runs until it is stopped, and reports every 30 seconds how many changes it has copied. Changes of one revision are written together. It
+reconnects when a member on either side fails. Leases are not copied: a mirrored key is deleted when its source key expires.")]
 pub(crate) struct MakeMirror {
     #[command(flatten)]
     pub(crate) ends: Ends,
-    /// Copy only changes, from this revision on; 0 for everything that is there, and then changes
+    /// Copy only the changes from this revision on; 0 copies all existing keys first
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) rev: i64,
 }
@@ -34,13 +33,13 @@ Other clients must not write under the destination prefix. Revisions and users a
 pub(crate) struct Mirror {
     #[command(flatten)]
     pub(crate) ends: Ends,
-    /// Once clients have stopped writing: compare all keys, give them their leases, remove the checkpoint, and end
+    /// After clients have stopped writing: compare all keys, attach their leases, remove the checkpoint and exit
     #[arg(long)]
     pub(crate) finish: bool,
-    /// Begin though the destination has keys below the prefix; those that the source has not are deleted
+    /// Start even if the destination has keys under the prefix; keys that the source lacks are deleted
     #[arg(long)]
     pub(crate) overwrite: bool,
-    /// Where it notes at the destination how far it is [default: __conclave/mirror/ and the prefix there]
+    /// Destination key that records progress [default: __conclave/mirror/ followed by the destination prefix]
     #[arg(long, value_name = "KEY")]
     pub(crate) checkpoint_key: Option<OsString>,
 }
@@ -49,34 +48,34 @@ pub(crate) struct Mirror {
 pub(crate) struct Ends {
     #[arg(value_name = "DESTINATION")]
     pub(crate) args: Vec<String>,
-    /// Only keys that begin so
+    /// Mirror only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: OsString,
-    /// What keys begin with there, instead of --prefix
+    /// Prefix that replaces --prefix at the destination
     #[arg(long, default_value = "")]
     pub(crate) dest_prefix: OsString,
-    /// Leave --prefix away there
+    /// Strip --prefix from keys at the destination
     #[arg(long)]
     pub(crate) no_dest_prefix: bool,
-    /// Most changes that are written together
+    /// Maximum number of changes per transaction
     #[arg(long, default_value = "128")]
     pub(crate) max_txn_ops: u32,
-    /// USER or USER:PASSWORD there
+    /// USER or USER:PASSWORD for the destination
     #[arg(long, default_value = "")]
     pub(crate) dest_user: String,
     /// Password of --dest-user
     #[arg(long, default_value = "")]
     pub(crate) dest_password: String,
-    /// Certificate to show there (PEM)
+    /// Client certificate for the destination (PEM)
     #[arg(long, default_value = "")]
     pub(crate) dest_cert: String,
     /// Key of --dest-cert (PEM)
     #[arg(long, default_value = "")]
     pub(crate) dest_key: String,
-    /// Trust servers there whose certificate one of these signed (PEM)
+    /// CA certificates that verify the destination (PEM)
     #[arg(long, default_value = "")]
     pub(crate) dest_cacert: String,
-    /// Reach it without TLS, unless a certificate is given
+    /// Connect to the destination without TLS, unless a certificate is given
     #[arg(long, action = ArgAction::Set, default_value = "true", default_missing_value = "true", num_args = 0..=1,
           require_equals = true, value_parser = value::boolean)]
     pub(crate) dest_insecure_transport: bool,

@@ -56,9 +56,12 @@ pub(crate) use service::{Service, ServiceInstance};
 pub(crate) use users::{Auth, Role, Span as RoleSpan, User};
 pub(crate) use value::{int64_in, uint64_in};
 
-/// A whole line.
+/// The parsed command line.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "conclavectl", about = "Command line of Conclave, and of any server that speaks the etcd v3 API")]
+#[command(
+    name = "conclavectl",
+    about = "Command-line client for Conclave and other servers that implement the etcd v3 API"
+)]
 #[command(infer_subcommands = true)]
 #[command(after_help = "\
 Commands, flags, output and exit codes are etcdctl's; the environment is read from CONCLAVECTL_… and ETCDCTL_….

@@ -185,7 +185,7 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
     };
     let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg].map(text).concat();
     let failure = if similar.is_empty() { failure } else { failure.hint(format!("Did you mean `{similar}`?")) };
-    Err(failure.hint("`conclavectl help` shows the commands, `conclavectl help COMMAND` one of them."))
+    Err(failure.hint("Run `conclavectl help` to list the commands, or `conclavectl help COMMAND` for details."))
 }
 
 fn unknown(argument: &str) -> String {

@@ -261,5 +261,5 @@ fn millis(text: &str) -> Result<u32, String> {
 
 fn node(text: &str) -> Result<(String, u32), String> {
     let (name, weight) = text.rsplit_once('=').unwrap_or((text, "1"));
-    Ok((name.to_owned(), weight.parse().map_err(|_| "a weight is a whole number")?))
+    Ok((name.to_owned(), weight.parse().map_err(|_| "the weight must be an integer")?))
 }

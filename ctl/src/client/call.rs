@@ -105,7 +105,7 @@ impl Fault {
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Deadline { refused: Some((_, why)) } => why.clone(),
-            Self::Deadline { refused: None } => "no answer in time".to_owned(),
+            Self::Deadline { refused: None } => "timed out waiting for a response".to_owned(),
             other => other.text(),
         }
     }
@@ -116,12 +116,12 @@ impl Fault {
         let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         match self {
             Self::Deadline { refused: Some((endpoint, why)) } => failure.hint(format!(
-                "Nobody answered at {endpoint}: {why}. Is a member running there? --endpoints names members (default \
-                 127.0.0.1:2379), --command-timeout says how long to wait."
+                "No response from {endpoint}: {why}. Check that a member is running there. Set the address with \
+                 --endpoints (default 127.0.0.1:2379), and the timeout with --command-timeout."
             )),
             Self::Deadline { refused: None } => failure.hint(
-                "A member took the request and did not answer in time; a change may still have happened. \
-                 `conclavectl status` shows what is wrong; --command-timeout says how long to wait.",
+                "A member accepted the request but did not respond in time; a write may still have been applied. \
+                 Check `conclavectl status`, or raise --command-timeout.",
             ),
             Self::Status(_) | Self::Login(_) | Self::Refused(_) => failure,
         }

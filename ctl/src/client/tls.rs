@@ -33,7 +33,7 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
                 "KeyFile and CertFile must both be present[key: {}, cert: {}]",
                 globals.key, globals.cert
             ))
-            .hint("--cert and --key belong together."));
+            .hint("Set both --cert and --key."));
         }
     };
     let mut config = tls::client_config(&TlsFlags::default(), &trusting, shown.as_ref()).map_err(Failure::bad_args)?;

@@ -95,7 +95,7 @@ impl Visitor {
         let ahead = answer.headers().get(reqwest::header::DATE).and_then(|date| ahead(date.to_str().ok()?, begun));
         let certificate = answer.extensions().get::<TlsInfo>().and_then(|seen| validity(seen.peer_certificate()?));
         if !answer.status().is_success() && path == METRICS {
-            return Err(format!("{path} is answered with {}", answer.status()));
+            return Err(format!("{path} returned {}", answer.status()));
         }
         let mut body = Vec::new();
         while let Some(part) = answer.chunk().await.map_err(|error| innermost(&error))? {

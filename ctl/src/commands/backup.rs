@@ -281,7 +281,7 @@ async fn in_order(session: &Session) -> Vec<Endpoint> {
         .collect();
     let mut ranked = Vec::new();
     for task in tasks {
-        let (target, status) = task.await.expect("it does not panic and is not aborted");
+        let (target, status) = task.await.expect("the task neither panics nor is aborted");
         let rank = status.map_or((3, 0), |status| {
             let leads = status.header.unwrap_or_default().member_id == status.leader;
             let class = if status.is_learner { 2 } else { u8::from(leads) };
@@ -326,7 +326,7 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
     };
     let header = first.header.unwrap_or_default();
     if header.revision < least {
-        return Err(refused(format!("it has revision {}, and {least} was acknowledged", header.revision)));
+        return Err(refused(format!("it has revision {}, but {least} was acknowledged", header.revision)));
     }
     let source = Source {
         cluster: header.cluster_id,

@@ -155,6 +155,7 @@ pub(super) async fn test_restore(place: &Place, backup: &Manifest, within: &Path
         });
         Ok((revision, keys))
     });
-    let (revision, keys) = done.await.expect("it does not panic and is not aborted").map_err(|error| failed(&error))?;
+    let (revision, keys) =
+        done.await.expect("the task neither panics nor is aborted").map_err(|error| failed(&error))?;
     Ok(format!("{} passed a test restore: revision {revision}, {keys} keys", backup.name))
 }

@@ -120,7 +120,7 @@ async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Fai
 }
 
 fn interrupted() -> Failure {
-    Failure::new(code::INTERRUPTED, "it was stopped, and its keys are deleted")
+    Failure::new(code::INTERRUPTED, "the check was interrupted; its keys were deleted")
 }
 
 fn verdict(load: &Load, rate: f64) -> (String, bool) {

@@ -60,8 +60,8 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
             }
         }
         if Instant::now() >= until {
-            return Err(Failure::new(code::ERROR, "no member says that it leads")
-                .hint("`conclavectl status` shows what each member says."));
+            return Err(Failure::new(code::ERROR, "no member reports being the leader")
+                .hint("`conclavectl status` shows the state of each member."));
         }
         tokio::time::sleep(ELECTION / 20).await;
     }
@@ -83,11 +83,11 @@ async fn progress(session: &Session) -> Result<(), Failure> {
         ]
     };
     let rows: Vec<_> = answer.members.iter().map(row).collect();
-    emit(draw(&["ID", "ROLE", "LEADER", "MATCH INDEX", "LAG", "HEARD OF", "PROMOTION"], &rows).as_bytes())
+    emit(draw(&["ID", "ROLE", "LEADER", "MATCH INDEX", "LAG", "ACTIVITY", "PROMOTION"], &rows).as_bytes())
 }
 
 fn verdict(answer: admin::Verdict, id: u64, what: &str) -> Result<(), Failure> {
-    let voters = format!("{} voters would be well, {} are needed", answer.healthy, answer.needed);
+    let voters = format!("{} voters would be healthy, {} are needed", answer.healthy, answer.needed);
     if answer.allowed {
         return emit(format!("Member {id:16x} may be {what}: {voters}\n").as_bytes());
     }
@@ -106,18 +106,21 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let answer = ask!(session.client(), Repeat::No, AdminClient.replace, request)?;
     let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
     let members: String = answer.members.iter().map(name).collect();
-    emit(format!("Member {new_id:16x} has taken the place of {old_id:16x}. The members are\n{members}").as_bytes())
+    emit(format!("Member {new_id:16x} has replaced {old_id:16x}. The members are\n{members}").as_bytes())
 }
 
 async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
     let [target] = session.config.targets.as_slice() else {
-        return Err(Failure::bad_args("cluster drain needs one endpoint, of the member that is to be stopped"));
+        return Err(Failure::bad_args("cluster drain needs one endpoint: the member to drain"));
     };
     let mut client = endpoint::alone(session, target.clone());
     let answer = ask!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
     let id = answer.header.unwrap_or_default().member_id;
-    let leads =
-        if answer.leader == 0 { "nobody is known to lead".to_owned() } else { format!("{:x} leads", answer.leader) };
+    let leads = if answer.leader == 0 {
+        "the leader is unknown".to_owned()
+    } else {
+        format!("the leader is {:x}", answer.leader)
+    };
     let is = if undo { "serves clients again" } else { "is ready to be stopped" };
     emit(format!("Member {id:16x} {is}; {leads}\n").as_bytes())
 }
@@ -134,7 +137,7 @@ async fn certificates(session: &Session) -> Result<(), Failure> {
             let is = if one.authority { "trusted" } else { "shown" };
             if !one.trouble.is_empty() && !one.authority {
                 troubles += &format!(
-                    "{} {}: the files as they are now are not used: {}\n",
+                    "{} {}: cannot load the current certificate files: {}\n",
                     client.endpoint(),
                     one.door,
                     escaped(&one.trouble)

@@ -23,7 +23,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
         return Err(format.not_supported());
     }
     let path = contexts::path().ok_or_else(|| {
-        Failure::bad_args("there is no place for the file").hint("Set $HOME, or name the file by $CONCLAVECTL_CONFIG.")
+        Failure::bad_args("cannot locate the configuration file").hint("Set $HOME or $CONCLAVECTL_CONFIG.")
     })?;
     let text = contexts::text(&path)?;
     let file = File::parse(&path, &text)?;
@@ -45,7 +45,7 @@ pub(super) fn run(globals: &Globals, command: Context) -> Result<(), Failure> {
         Context::Delete { args } => {
             let name = one(args)?;
             file.get(&name)?;
-            document["contexts"].as_table_like_mut().expect("it holds this one").remove(&name);
+            document["contexts"].as_table_like_mut().expect("the context exists").remove(&name);
             if file.current.as_ref() == Some(&name) {
                 document.remove("current");
             }
@@ -76,7 +76,7 @@ fn list(file: &File, format: Format) -> String {
 fn show(file: &File, args: &[String], document: &DocumentMut, format: Format) -> Result<String, Failure> {
     let name = match args {
         [] => file.current.as_ref().ok_or_else(|| {
-            Failure::bad_args("there is no current context").hint("`conclavectl context use NAME` makes one current.")
+            Failure::bad_args("there is no current context").hint("Select one with `conclavectl context use NAME`.")
         })?,
         [name] => name,
         _ => return Err(Failure::bad_args("context show takes one argument at most: the name of a context")),
@@ -85,7 +85,7 @@ fn show(file: &File, args: &[String], document: &DocumentMut, format: Format) ->
     if format == Format::Json {
         return Ok(format!("{}\n", json!(context)));
     }
-    let table = document["contexts"][name].as_table_like().expect("it was read from there");
+    let table = document["contexts"][name].as_table_like().expect("the configuration was read from this file");
     Ok(table.iter().map(|(name, item)| format!("{name} = {}\n", item.to_string().trim())).collect())
 }
 
@@ -109,9 +109,9 @@ fn of_flags(globals: &Globals) -> Result<Settings, Failure> {
             if OF_COMMAND.contains(&flag) {
                 continue;
             }
-            return Err(Failure::bad_args(format!("a context does not keep --{flag}")).hint(
-                "It keeps --endpoints, --cacert, --cert, --key and --user, and where the password is to be had: \
-                 --password-file or --password-command.",
+            return Err(Failure::bad_args(format!("a context cannot store --{flag}")).hint(
+                "A context stores --endpoints, --cacert, --cert, --key, --user, and either --password-file or \
+                 --password-command.",
             ));
         };
         let value = match name {

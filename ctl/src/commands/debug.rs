@@ -33,7 +33,9 @@ fn open(path: &Path) -> Result<Stopped, Failure> {
     Stopped::open(path).map_err(|error| {
         let failure = failed(&error);
         if error.to_string().contains("already in use") {
-            failure.hint("Stop the member first; a running one is asked by `conclavectl status` and `endpoint status`.")
+            failure.hint(
+                "Stop the member first. To inspect a running member, use `conclavectl status` or `endpoint status`.",
+            )
         } else {
             failure
         }
@@ -45,7 +47,7 @@ fn identity(stopped: &Stopped) -> Result<(), Failure> {
     let origin = identity.origin.as_ref().map_or_else(String::new, |origin| {
         let Origin { how, cluster, index, revision, began, unix_seconds, by, .. } = origin;
         let how = match how {
-            How::Restored { archive } => format!("restored from an archive with SHA-256 {archive}"),
+            How::Restored { archive } => format!("restored from a snapshot with SHA-256 {archive}"),
             How::Recovered => "recovered".to_owned(),
         };
         format!(
@@ -68,7 +70,7 @@ fn hard_state(stopped: &Stopped) -> Result<(), Failure> {
     let state = log.hard_state;
     let vote = state.vote.map_or("none".to_owned(), |member| format!("{:x}", member.0));
     let torn = log.torn.map_or("none".to_owned(), |torn| {
-        format!("in {} at byte {}, to be cut at the next start", torn.file, torn.offset)
+        format!("in {} at byte {}, to be truncated at the next start", torn.file, torn.offset)
     });
     let copies = if log.damaged_copy { "one of two, the other is damaged" } else { "both" };
     emit(
@@ -106,7 +108,7 @@ fn store(stopped: &Stopped, only: &str, limit: u64, values: bool) -> Result<(), 
     if families.is_empty() {
         let names: Vec<_> = Family::ALL.iter().map(|family| family.name()).collect();
         return Err(
-            Failure::bad_args(format!("unknown family {only:?}")).hint(format!("It is one of {}.", names.join(", ")))
+            Failure::bad_args(format!("unknown family {only:?}")).hint(format!("Use one of {}.", names.join(", ")))
         );
     }
     with_state(stopped, |state| families.into_iter().try_for_each(|family| records(state, family, limit, values)))

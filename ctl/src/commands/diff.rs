@@ -125,7 +125,7 @@ struct Change {
 
 impl Change {
     fn key(&self) -> &Bytes {
-        &self.old.as_ref().or(self.new.as_ref()).expect("it is on one side at least").key
+        &self.old.as_ref().or(self.new.as_ref()).expect("the key exists at one of the revisions").key
     }
 
     fn kind(&self) -> (&'static str, &'static str, Paint) {
@@ -172,7 +172,7 @@ impl Change {
         let (old, new) = (value(&self.old), value(&self.new));
         let (Some(old_text), Some(new_text)) = (text(&old), text(&new)) else {
             let sizes = [&old, &new].map(|value| humanize(value.len() as u64));
-            return out + &format!("Values that are no text: {} before, {} after\n", sizes[0], sizes[1]);
+            return out + &format!("Binary values: {} before, {} after\n", sizes[0], sizes[1]);
         };
         // Most values have no final newline, so mention it only if that changed.
         let hint = !old.is_empty() && !new.is_empty() && old.ends_with(b"\n") != new.ends_with(b"\n");
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(lines(None, Some("a")), "--- /dev/null\n+++ k\trevision 7, version 1\n@@ -0,0 +1 @@\n+a\n");
         let newline = "@@ -1 +1 @@\n-a\n\\ No newline at end of file\n+a\n";
         assert_eq!(lines(Some("a"), Some("a\n")), format!("{both}{newline}"));
-        assert_eq!(lines(Some("\0"), Some("a")), format!("{both}Values that are no text: 1 B before, 1 B after\n"));
+        assert_eq!(lines(Some("\0"), Some("a")), format!("{both}Binary values: 1 B before, 1 B after\n"));
     }
 
     #[test]

@@ -45,27 +45,27 @@ fn is_well(findings: &[Finding]) -> bool {
 }
 
 fn report(picture: &Picture, findings: &[Finding]) -> String {
-    let mut out = if picture.members.is_empty() { "No member answers.\n".to_owned() } else { picture.headline() };
+    let mut out = if picture.members.is_empty() { "No member responds.\n".to_owned() } else { picture.headline() };
     for finding in findings {
         let word = match finding.weight {
-            Weight::Wrong => "WRONG",
-            Weight::Soon => "SOON",
+            Weight::Wrong => "ERROR",
+            Weight::Soon => "WARN",
             Weight::Note => "NOTE",
         };
         let (what, consequence, todo) = (escaped(&finding.what), escaped(&finding.consequence), escaped(&finding.todo));
         out += &format!("\n{word:5}  {what}\n       {consequence}\n     → {todo}\n");
     }
     if !picture.closer.unseen.is_empty() {
-        out += "\nNot looked at:\n";
+        out += "\nNot checked:\n";
     }
     for unseen in &picture.closer.unseen {
         out += &format!("  - {}\n", escaped(unseen));
     }
     let count = |weight| findings.iter().filter(|finding| finding.weight == weight).count();
     out += &match (count(Weight::Wrong), count(Weight::Soon), count(Weight::Note)) {
-        (0, 0, 0) => "\nAll is well.\n".to_owned(),
-        (0, 0, notes) => format!("\nNothing needs you now; {notes} to note.\n"),
-        (wrong, soon, notes) => format!("\n{wrong} wrong, {soon} soon, {notes} to note.\n"),
+        (0, 0, 0) => "\nNo problems found.\n".to_owned(),
+        (0, 0, notes) => format!("\nNo action needed. Notes: {notes}.\n"),
+        (wrong, soon, notes) => format!("\nErrors: {wrong}, warnings: {soon}, notes: {notes}.\n"),
     };
     out
 }
@@ -90,7 +90,7 @@ fn json(picture: &Picture, findings: &[Finding]) -> String {
         findings,
         not_looked_at: &picture.closer.unseen,
     };
-    serde_json::to_string(&report).expect("text and numbers always become JSON") + "\n"
+    serde_json::to_string(&report).expect("strings and numbers serialize to JSON") + "\n"
 }
 
 #[cfg(test)]
@@ -101,16 +101,19 @@ mod tests {
     #[test]
     fn a_report_names_evidence_consequence_and_remedy() {
         let mut picture = picture((1..=3).map(|id| seen(id, status(id, 2, 100))).collect());
-        assert!(report(&picture, &[]).ends_with("\nAll is well.\n"));
+        assert!(report(&picture, &[]).ends_with("\nNo problems found.\n"));
         picture.members[0].status = Err("connection refused".to_owned());
         picture.closer.unseen.push("users: permission denied".to_owned());
         let findings = findings(&picture);
         let shown = report(&picture, &findings);
         let lines: Vec<_> = shown.lines().collect();
-        assert_eq!(lines[2], "WRONG  m1 does not answer at http://m1:2379: connection refused");
+        assert_eq!(lines[2], "ERROR  m1 does not respond at http://m1:2379: connection refused");
         assert_eq!(lines[3], "       the loss of one more voter stops all writes");
-        assert!(lines[4].starts_with("     → look at its log"), "{shown}");
-        assert_eq!(lines[6..], ["Not looked at:", "  - users: permission denied", "", "1 wrong, 0 soon, 0 to note."]);
+        assert!(lines[4].starts_with("     → check its log"), "{shown}");
+        assert_eq!(
+            lines[6..],
+            ["Not checked:", "  - users: permission denied", "", "Errors: 1, warnings: 0, notes: 0."]
+        );
     }
 
     #[test]

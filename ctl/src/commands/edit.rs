@@ -42,19 +42,19 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let form = if session.printer.hex { Form::Hex } else { Form::Text { has_newline: value.ends_with(b"\n") } };
     let name = shown(&key, false);
     let text = form.write(&value).ok_or_else(|| {
-        Failure::new(code::ERROR, format!("the value of {name} is no text")).hint("--hex edits it in hexadecimal.")
+        Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
     })?;
-    let file = file(&key, &text).map_err(|error| Failure::new(code::ERROR, format!("cannot make a file: {error}")))?;
+    let file = file(&key, &text)
+        .map_err(|error| Failure::new(code::ERROR, format!("cannot create a temporary file: {error}")))?;
     let done = async {
         open(file.path())?;
         let written = fs::read(file.path())
-            .map_err(|error| Failure::new(code::ERROR, format!("cannot read what was written: {error}")))?;
+            .map_err(|error| Failure::new(code::ERROR, format!("cannot read the edited file: {error}")))?;
         let written = crate::input::without_editor_additions(&text, &written);
         if written == text {
             return emit(b"Nothing was changed.\n");
         }
-        let new =
-            form.read(written).map_err(|why| Failure::new(code::ERROR, format!("this is no hexadecimal: {why}")))?;
+        let new = form.read(written).map_err(|why| Failure::new(code::ERROR, format!("invalid hexadecimal: {why}")))?;
         // Reconnect: the old connection may have closed during editing.
         let response = put(&mut session.client(), key, old.as_ref(), new).await?;
         session.print(&Answer::Put(response))
@@ -65,8 +65,8 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     }
     // Keep the user's edits if they could not be stored.
     Err(failure.hint(match file.keep() {
-        Ok((_, path)) => format!("What you wrote is in {}", path.display()),
-        Err(error) => format!("What you wrote could not be kept: {error}"),
+        Ok((_, path)) => format!("Your edit is saved in {}", path.display()),
+        Err(error) => format!("Your edit could not be saved: {error}"),
     }))
 }
 
@@ -96,8 +96,8 @@ async fn put(
         return Ok(pb::PutResponse { header: response.header, prev_kv: None });
     }
     let name = shown(&key, false);
-    Err(Failure::new(code::ERROR, format!("somebody else changed {name} meanwhile: nothing was written"))
-        .hint("`conclavectl history` shows what it is now; edit it again."))
+    Err(Failure::new(code::ERROR, format!("another client changed {name} during the edit: nothing was written"))
+        .hint("Check the current value with `conclavectl history`, then edit it again."))
 }
 
 /// How a value is represented in the file.
@@ -167,7 +167,7 @@ fn open(path: &Path) -> Result<(), Failure> {
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::new(code::ERROR, format!("the editor ended with {status}: nothing was written"))
-            .hint(format!("It was `{editor}`, of $VISUAL or $EDITOR."))),
+            .hint(format!("The editor was `{editor}`; choose another with $VISUAL or $EDITOR."))),
         Err(error) => Err(Failure::new(code::ERROR, format!("cannot run the editor: {error}"))),
     }
 }

@@ -51,7 +51,7 @@ async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure
         targets.into_iter().map(|target| tokio::task::spawn_local(one_health(alone(session, target)))).collect();
     let mut all = Vec::new();
     for task in tasks {
-        all.push(task.await.expect("it does not panic and is not aborted"));
+        all.push(task.await.expect("the task neither panics nor is aborted"));
     }
     let ill = all.iter().any(|health| !health.error.is_empty());
     session.print(&Answer::Health(all))?;

@@ -56,10 +56,10 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     eprintln!(
         "{}",
         match end {
-            End::Limit => "There may be more: --limit says how many are shown.",
-            End::Compacted => "What was before is compacted.",
-            End::Never => "There never was such a key.",
-            End::Whole => "Nothing was before: history is whole.",
+            End::Limit => "There may be more versions; raise --limit to see them.",
+            End::Compacted => "Earlier history is compacted.",
+            End::Never => "The key has never existed.",
+            End::Whole => "This is the key's complete history.",
         }
     );
     Ok(())

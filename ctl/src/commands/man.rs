@@ -19,8 +19,8 @@ pub(super) fn run(args: &[String]) -> Result<(), Failure> {
     command.build();
     let [folder] = args else {
         return match args {
-            [] => emit(&page(&command, true).expect("a vector takes all")),
-            _ => Err(Failure::bad_args("man takes one argument at most: the folder to write to")),
+            [] => emit(&page(&command, true).expect("writing to a Vec cannot fail")),
+            _ => Err(Failure::bad_args("man takes one argument at most: the directory to write to")),
         };
     };
     fs::create_dir_all(folder)

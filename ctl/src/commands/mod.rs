@@ -151,7 +151,7 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
     let found = conclave_server::discovery::for_clients(&globals.discovery_srv, &globals.discovery_srv_name).await;
     let found = found.map_err(|why| {
         Failure::new(code::ERROR, why)
-            .hint("--endpoints names members; --discovery-srv-name is the end of the records' names.")
+            .hint("Use --endpoints to list members. --discovery-srv-name sets the suffix of the SRV record names.")
     })?;
     globals.endpoints.clear();
     for (_, url) in found {

@@ -26,6 +26,7 @@ pub(super) async fn run(globals: &Globals, args: &MoveLeader) -> Result<(), Fail
     }
     let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
     Err(Failure::bad_args(format!("no leader endpoint given at [{}]", given.join(" "))).hint(
-        "Name all members with --endpoints: only the leader can hand over. `conclavectl status` shows who leads.",
+        "Only the leader can transfer leadership, so list all members in --endpoints. `conclavectl status` shows the \
+         leader.",
     ))
 }

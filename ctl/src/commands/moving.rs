@@ -21,8 +21,8 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     Building::may_begin(&data_dir).map_err(|error| restore::failure(&error.into()))?;
     let source = restore::check(&file, skip_hash_check)?;
     if source.held.meta.cluster.0 != 0 {
-        return Err(Failure::new(code::ERROR, format!("{} is an archive of Conclave", file.display()))
-            .hint("`conclavectl snapshot restore` takes it."));
+        return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
+            .hint("Restore it with `conclavectl snapshot restore`."));
     }
     // A member that never started has no name.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
@@ -40,8 +40,8 @@ fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember
     let name = name.or(alone.map(|pair| pair.0.to_owned())).unwrap_or_default();
     let own: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
     if own.is_empty() {
-        return Err(Failure::bad_args(format!("--name must say which of these members this one is: {all}"))
-            .hint("--initial-cluster names other members than the file has."));
+        return Err(Failure::bad_args(format!("--name must be one of these members: {all}"))
+            .hint("To use different members than those in the file, set --initial-cluster."));
     }
     let initial = restore::initial(&name, all, &own.join(","))?;
     Ok((name, initial))
@@ -50,11 +50,11 @@ fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember
 pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, error.to_string());
     let stopped = Stopped::open(data_dir)
-        .map_err(|error| failed(&error).hint("Of a member that runs, `conclavectl snapshot save` gives the same."))?;
+        .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save`."))?;
     let last = stopped.log().map_err(|error| failed(&error))?.last.0;
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
     let point = state.point().filter(|point| point.index == last).ok_or_else(|| {
-        failed(&"the member's log has entries that its state has not, and they may have been acknowledged")
+        failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save`.")
     })?;
     let (revision, export, mut part) = (point.revision, state.export(point), Part::begin(file)?);

@@ -27,7 +27,7 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
         Quota::Set(QuotaLimits { prefix, keys, bytes: size, writes }) => {
             if (keys, size, writes) == (0, 0, 0) {
                 return Err(Failure::bad_args("quota set needs at least one of --keys, --bytes and --writes")
-                    .hint("`conclavectl quota remove PREFIX` takes a quota away."));
+                    .hint("To remove a quota, use `conclavectl quota remove PREFIX`."));
             }
             let prefix = bytes(prefix);
             (admin::Quota { prefix, max_keys: keys, max_bytes: size, max_writes: writes, ..Default::default() }, false)
@@ -67,6 +67,6 @@ fn show(quotas: &[admin::Quota], is_json: bool) -> Result<(), Failure> {
             most(quota.max_writes.into(), quota.max_writes.to_string()),
         ]
     };
-    let header = ["PREFIX", "KEYS", "MOST KEYS", "SIZE", "MOST", "WRITES A SECOND"];
+    let header = ["PREFIX", "KEYS", "MAX KEYS", "SIZE", "MAX SIZE", "MAX WRITES/S"];
     emit(draw(&header, &quotas.iter().map(row).collect::<Vec<_>>()).as_bytes())
 }

@@ -21,13 +21,14 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {
     if !given.new_cluster || given.data_dir.as_os_str().is_empty() {
-        return Err(Failure::bad_args("recover requires --new-cluster and --data-dir")
-            .hint("`conclavectl help recover` says what it does."));
+        return Err(
+            Failure::bad_args("recover requires --new-cluster and --data-dir").hint("See `conclavectl help recover`.")
+        );
     }
     let mut recovery = Recovery::open(&given.data_dir).map_err(|error| failure(&error))?;
     let (old, standing) = (recovery.identity().clone(), recovery.standing());
     if recovery.is_begun() {
-        eprintln!("an interrupted recovery of this folder is finished; the other members were asked then");
+        eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
     } else {
         let known = statuses(globals, recovery.members(), old.member).await?;
         let peers = recovery.check_peers(&known).map_err(|error| failure(&error))?;
@@ -47,16 +48,16 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
     );
     if let Some((last, applied)) = standing.filter(|(last, applied)| last > applied) {
         text += &format!(
-            "entries {} to {last} of its log are in it, which it did not know to be committed\n",
+            "log entries {} to {last} were applied, although they were not known to be committed\n",
             applied.next()
         );
     }
     if origin.began == origin.revision {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {
-        text += &format!("revision {}, of {} before; what was before is compacted\n", origin.began, origin.revision);
+        text += &format!("revision {} (previously {}); earlier history is compacted\n", origin.began, origin.revision);
     }
-    text += "start it as always, then add members with `conclavectl member add`, each with an empty folder\n";
+    text += "start it as usual, then add members with `conclavectl member add`, each with an empty directory\n";
     emit(text.as_bytes())
 }
 
@@ -67,7 +68,7 @@ fn failure(error: &RecoverFailed) -> Failure {
         failure.hint("Stop the member first.")
     } else if matches!(error, RecoverFailed::Start(_)) {
         failure.hint(
-            "A member that could not start is not recovered; restore a backup with `conclavectl snapshot restore`.",
+            "A member that cannot start cannot be recovered; restore a backup with `conclavectl snapshot restore`.",
         )
     } else {
         failure

@@ -25,7 +25,7 @@ pub(super) fn run(globals: &Globals, given: &cli::Restore) -> Result<(), Failure
 pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
     if member.bump_revision == 0 && member.mark_compacted {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
-            .hint("History that is kept is not compacted: give --bump-revision, or leave --mark-compacted out."));
+            .hint("Set --bump-revision above 0, or omit --mark-compacted to keep the history."));
     }
     let named = Some(member.data_dir.clone()).filter(|folder| !folder.as_os_str().is_empty());
     Ok(Restore {
@@ -78,14 +78,13 @@ pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -
 pub(super) fn failure(error: &RestoreFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
     match error {
-        RestoreFailed::File(bad) if bad.is_no_archive() => {
-            failure.hint("It is no file of etcd either. `snapshot save` and `backup fetch` write what can be restored.")
-        }
+        RestoreFailed::File(bad) if bad.is_no_archive() => failure
+            .hint("The file is not an etcd snapshot either. Use a file written by `snapshot save` or `backup fetch`."),
         RestoreFailed::File(_) => {
             failure.hint("Nothing was written. `conclavectl snapshot verify` checks other backups.")
         }
         RestoreFailed::Folder(DataDirError::Occupied(_) | DataDirError::NotOurs { .. } | DataDirError::Etcd(_)) => {
-            failure.hint("Nothing was written. Name another folder with --data-dir, or move that one away.")
+            failure.hint("Nothing was written. Name another directory with --data-dir, or move that one away.")
         }
         RestoreFailed::Members(StartError::NotInitial(_) | StartError::SameUrls) => {
             failure.hint("--name, --initial-cluster and --initial-advertise-peer-urls must name the same member.")
@@ -115,18 +114,18 @@ fn simple(restored: &Restored, work: &Restore) -> String {
         text += &format!("revision {}, with its history\n", origin.began);
     } else {
         text +=
-            &format!("revision {}, of the backup's {}; what was before is compacted\n", origin.began, origin.revision);
+            &format!("revision {} (the backup had {}); earlier history is compacted\n", origin.began, origin.revision);
     }
     if origin.index > held.point.index {
         text += &format!(
-            "{} entries were applied behind revision {}\n",
+            "{} entries were applied after revision {}\n",
             origin.index.0 - held.point.index.0,
             held.point.revision
         );
     }
     for alarm in &held.alarms {
         let name = alarm.kind.name().unwrap_or("of an unknown type");
-        text += &format!("the alarm {name} stood for the old member {:x}, and was not restored\n", alarm.member.0);
+        text += &format!("the alarm {name} of the old member {:x} was not restored\n", alarm.member.0);
     }
     if members.len() > 1 {
         text +=

@@ -91,7 +91,7 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
         let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
         let given = given.join(" ");
         return Err(failed(format!("snapshot must be requested to one selected node, not multiple [{given}]"))
-            .hint("Name one member with --endpoints; a follower spares the leader the work."));
+            .hint("Pass one member in --endpoints, preferably a follower to avoid loading the leader."));
     }
     let mut part = Part::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
@@ -178,8 +178,8 @@ impl<'a> Written<'a> {
             return Err(failed(format!("sha256 checksum not found [bytes: {}]", self.bytes)));
         }
         if self.digest.finish().as_ref() != self.tail.as_slice() {
-            return Err(failed("the snapshot does not fit its sha256 checksum".to_owned())
-                .hint("It was damaged on its way: try again."));
+            return Err(failed("the snapshot does not match its sha256 checksum".to_owned())
+                .hint("It was corrupted in transit; try again."));
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ fn screen(picture: &Picture, findings: &[Finding]) -> String {
     let rows: Vec<_> = picture.members.iter().map(|seen| row(picture, seen)).collect();
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
-    for (weight, title) in [(Weight::Wrong, "Wrong"), (Weight::Soon, "Soon"), (Weight::Note, "To note")] {
+    for (weight, title) in [(Weight::Wrong, "Errors"), (Weight::Soon, "Warnings"), (Weight::Note, "Notes")] {
         let mut findings = findings.iter().filter(|finding| finding.weight == weight).peekable();
         if findings.peek().is_some() {
             out += &format!("\n{title}:\n");
@@ -41,7 +41,7 @@ fn screen(picture: &Picture, findings: &[Finding]) -> String {
         }
     }
     if findings.is_empty() {
-        out += "\nAll is well.\n";
+        out += "\nNo problems found.\n";
     }
     out
 }
@@ -58,7 +58,7 @@ fn row(picture: &Picture, seen: &Seen) -> Vec<String> {
             size(status.db_size),
             size(status.db_size_in_use),
         ],
-        Err(_) => ["no answer", "", "", "", "", ""].map(str::to_owned),
+        Err(_) => ["no response", "", "", "", "", ""].map(str::to_owned),
     };
     let head = [name(member), format!("{:x}", member.id), picture.role(member).to_owned()];
     head.into_iter().chain(figures).chain([member.client_ur_ls.join(",")]).collect()
@@ -73,8 +73,8 @@ mod tests {
     fn a_healthy_cluster_is_summarized() {
         let picture = picture((1..=3).map(|id| seen(id, status(id, 2, 100))).collect());
         let screen = screen(&picture, &findings(&picture));
-        assert!(screen.starts_with("Cluster c1: 3 members, 3 answer. Leader: m2. Revision: 7."), "{screen}");
-        assert!(screen.ends_with("All is well.\n"), "{screen}");
+        assert!(screen.starts_with("Cluster c1: 3 members, 3 responding. Leader: m2. Revision: 7."), "{screen}");
+        assert!(screen.ends_with("No problems found.\n"), "{screen}");
     }
 
     #[test]
@@ -83,6 +83,6 @@ mod tests {
         picture.members[0].status = Err("connection refused".to_owned());
         let screen = screen(&picture, &findings(&picture));
         let place = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
-        assert!(place("Wrong:\n  - m1 does not answer") < place("To note:\n  - 4 voters"));
+        assert!(place("Errors:\n  - m1 does not respond") < place("Notes:\n  - 4 voters"));
     }
 }

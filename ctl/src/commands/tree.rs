@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 64;
 pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     let mut words = args.args.into_iter();
     let (prefix, None) = (words.next().unwrap_or_default(), words.next()) else {
-        return Err(Failure::bad_args("tree takes one argument at most: what the keys begin with"));
+        return Err(Failure::bad_args("tree takes at most one argument: the key prefix"));
     };
     let separator = bytes(args.separator);
     if separator.is_empty() {
@@ -49,7 +49,10 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     let name = if prefix.is_empty() { "all keys".to_owned() } else { shown(&prefix, look.hex) };
     emit(look.draw(&name, &grown.root).as_bytes())?;
     if grown.is_cut {
-        eprintln!("Cut at {} lines: see less with --depth or a longer PREFIX, or more with --limit.", args.limit);
+        eprintln!(
+            "Truncated at {} lines. Narrow the output with --depth or a longer PREFIX, or raise --limit.",
+            args.limit
+        );
     }
     Ok(())
 }
@@ -101,7 +104,7 @@ impl Grown {
                 self.lines_left -= 1;
                 at.branches.push(Branch { name: name.to_owned(), is_key: end.is_none(), ..Branch::default() });
             }
-            at = at.branches.last_mut().expect("there is one by now");
+            at = at.branches.last_mut().expect("the node was inserted above");
             at.keys += 1;
             at.bytes += bytes;
         }

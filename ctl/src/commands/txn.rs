@@ -109,7 +109,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Failure> {
         b"!=" => CompareResult::NotEqual,
         b">" => CompareResult::Greater,
         b"<" => CompareResult::Less,
-        _ => return Err(invalid(format!("malformed comparison: {text} (it compares by =, !=, < or >)"))),
+        _ => return Err(invalid(format!("malformed comparison: {text} (the operator must be =, !=, < or >)"))),
     };
     Ok(pb::Compare {
         result: result as i32,

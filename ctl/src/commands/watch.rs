@@ -35,7 +35,7 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     let wish = wish(args, &environment, separator).map_err(Failure::bad_args)?;
     let session = Session::new(globals)?;
     let (orders, queue) = mpsc::channel(1);
-    orders.send(Order::Watch(Box::new(wish))).await.expect("the queue has room for one");
+    orders.send(Order::Watch(Box::new(wish))).await.expect("the queue has capacity for one request");
     drop(orders);
     watcher::follow(&session, queue).await?;
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))

@@ -278,7 +278,8 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
         .env("ETCD_WATCH_KEY", quote(&kv.key))
         .env("ETCD_WATCH_VALUE", quote(&kv.value));
     // Use a blocking thread, so that the connection is still driven.
-    let ended = tokio::task::spawn_blocking(move || run.status()).await.expect("it does not panic and is not aborted");
+    let ended =
+        tokio::task::spawn_blocking(move || run.status()).await.expect("the task neither panics nor is aborted");
     let why = match ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => match status.code() {

@@ -18,13 +18,17 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\u{b}' => out.push_str("\\v"),
                 c if printable(c) => out.push(c),
-                c if u32::from(c) < 0x80 => write!(out, "\\x{:02x}", u32::from(c)).expect("a string takes all"),
-                c if u32::from(c) < 0x1_0000 => write!(out, "\\u{:04x}", u32::from(c)).expect("a string takes all"),
-                c => write!(out, "\\U{:08x}", u32::from(c)).expect("a string takes all"),
+                c if u32::from(c) < 0x80 => {
+                    write!(out, "\\x{:02x}", u32::from(c)).expect("writing to a String cannot fail")
+                }
+                c if u32::from(c) < 0x1_0000 => {
+                    write!(out, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail")
+                }
+                c => write!(out, "\\U{:08x}", u32::from(c)).expect("writing to a String cannot fail"),
             }
         }
         for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}").expect("a string takes all");
+            write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
         }
     }
     out.push('"');

@@ -122,7 +122,10 @@ fn sentence(answer: &Answer) -> String {
         Answer::TimeToLive { response, keys } => time_to_live(response, *keys),
         Answer::Leases(response) => {
             let mut text = format!("found {} leases", response.leases.len());
-            response.leases.iter().for_each(|lease| write!(text, "\n{:016x}", lease.id).expect("a string takes all"));
+            response
+                .leases
+                .iter()
+                .for_each(|lease| write!(text, "\n{:016x}", lease.id).expect("writing to a String cannot fail"));
             text
         }
         Answer::MemberAdd(response) => {
@@ -143,7 +146,7 @@ fn sentence(answer: &Answer) -> String {
         Answer::Downgrade { action, response } => {
             format!("Downgrade {action} success, cluster version {}", response.version)
         }
-        _ => unreachable!("the other answers are lists"),
+        _ => unreachable!("the other responses are lists"),
     }
 }
 
@@ -155,7 +158,7 @@ fn time_to_live(response: &pb::LeaseTimeToLiveResponse, keys: bool) -> String {
         format!("lease {:016x} granted with TTL({}s), remaining({}s)", response.id, response.granted_ttl, response.ttl);
     if keys {
         let keys: Vec<_> = response.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
-        write!(text, ", attached keys([{}])", keys.join(" ")).expect("a string takes all");
+        write!(text, ", attached keys([{}])", keys.join(" ")).expect("writing to a String cannot fail");
     }
     text
 }

@@ -24,7 +24,7 @@ impl Times {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
         let wrong = |error| format!("{schedule:?} is not minute, hour, day, month and weekday: {error}");
         let times = Self(parser.parse(schedule).map_err(wrong)?);
-        times.after(0).map(|_| times).ok_or_else(|| "there is no such day".to_owned())
+        times.after(0).map(|_| times).ok_or_else(|| "it matches no date".to_owned())
     }
 
     /// Returns the latest scheduled time after `since_s` that has passed. Earlier ones are skipped.

@@ -272,7 +272,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
             arguments.extend(cluster.map(|id| format!("--expect-cluster-id={:x}", id.0)));
             arguments.extend(member.map(|id| format!("--expect-member-id={:x}", id.0)));
         }
-        Start::Recover => unreachable!("it has arguments of its own"),
+        Start::Recover => unreachable!("this mode builds its own arguments"),
     }
     let mut set = |flag: &str, value: Option<String>| arguments.extend(value.map(|value| format!("--{flag}={value}")));
     set("quota-backend-bytes", server.quota_bytes.map(|bytes| bytes.to_string()));

@@ -40,7 +40,7 @@ fn answer<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<
         "/metrics" => metrics.text().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
         // A standby operator is as healthy as the leader.
         "/livez" | "/readyz" => (200, "ok\n".to_owned()),
-        _ => (404, "there are /metrics, /livez and /readyz\n".to_owned()),
+        _ => (404, "not found; use /metrics, /livez or /readyz\n".to_owned()),
     };
     Response::builder().status(status).header("content-type", "text/plain; version=0.0.4").body(Full::from(body))
 }

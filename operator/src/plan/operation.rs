@@ -32,7 +32,7 @@ fn add(run: &Run<'_>, serial: Serial, instead_of: Option<MemberId>, since_s: u64
         return add.only_if(Guard::Unused(serial));
     };
     if member.voter {
-        return run.end(format!("{serial} votes"));
+        return run.end(format!("{serial} is now a voter"));
     }
     let disk = seen.disks.get(&serial);
     let refused = seen.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Refused);

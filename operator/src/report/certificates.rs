@@ -13,7 +13,7 @@ use crate::{
 pub fn certificates(cluster: &ConclaveCluster, standing: &Result<Standing, String>, now: &Time) -> Condition {
     let said = match standing {
         Ok(Standing::Valid { until_s }) => {
-            let until = time(*until_s).map_or_else(|| "for ever".to_owned(), |Time(time)| format!("until {time}"));
+            let until = time(*until_s).map_or_else(|| "no expiry".to_owned(), |Time(time)| format!("until {time}"));
             Said::new(true, "Valid", until)
         }
         Ok(Standing::Rotating(what)) => Said::new(true, "Rotating", format!("rotating the CA; waiting for {what}")),

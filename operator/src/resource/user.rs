@@ -53,7 +53,7 @@ pub struct UserSpec {
 #[x_kube(
     cel,
     validation = Rule::new("has(self.key) != has(self.prefix)")
-        .message("name either one `key`, or the `prefix` that keys begin with; `prefix: \"\"` is all keys")
+        .message("set exactly one of `key` and `prefix`; `prefix: \"\"` matches all keys")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Permission {

@@ -415,7 +415,10 @@ fn flags_select_the_start_mode() {
         assert!(refused.contains(text), "{arguments:?}: {refused}");
     };
     says(&["--bootstrap", "--resume"], "--bootstrap and --resume are mutually exclusive");
-    says(&["--bootstrap", "--resume", "--join=http://a:1"], "--bootstrap and --join and --resume exclude");
+    says(
+        &["--bootstrap", "--resume", "--join=http://a:1"],
+        "--bootstrap and --join and --resume are mutually exclusive",
+    );
     says(&["--bootstrap", "--initial-cluster-state=existing"], "--bootstrap creates a new cluster");
     says(&["--expect-member-id=1"], "require --resume");
     says(&["--resume", "--expect-member-id=xyz"], "not a hexadecimal ID");

@@ -395,7 +395,7 @@ $ conclavectl tree /app/ --sizes
 $ conclavectl history /app/db/host
 revision 10  deleted
 revision 5  version 1  d1
-Nothing was before: history is whole.
+This is the key's complete history.
 ```
 
 `diff REVISION [REVISION]` shows what changed between two revisions, or since one; `--prefix` and `--keys-only` narrow it. Keys are read in
@@ -421,9 +421,9 @@ lease. `--hex` edits what is no text.
 
 ```
 $ conclavectl edit /app/motd
-Error: somebody else changed /app/motd meanwhile: nothing was written
-Hint:  `conclavectl history` shows what it is now; edit it again.
-Hint:  What you wrote is in /tmp/conclavectl-b30QDa-motd
+Error: another client changed /app/motd during the edit: nothing was written
+Hint:  Check the current value with `conclavectl history`, then edit it again.
+Hint:  Your edit is saved in /tmp/conclavectl-b30QDa-motd
 ```
 
 ## Contexts
@@ -468,17 +468,17 @@ wrong, or soon will be. It changes nothing.
 
 ```console
 $ conclavectl --endpoints=https://127.0.0.1:42379 --cacert=ca.pem doctor
-Cluster dc50b8daae93b3e0: 1 members, 1 answer. Leader: t1. Revision: 1.
+Cluster dc50b8daae93b3e0: 1 members, 1 responding. Leader: t1. Revision: 1.
 
-SOON   the certificate that t1 shows on its client port ends in 12 days
-       from then on nobody who checks it can connect
-     → put a new one in place of its file; `conclavectl cluster certificates` shows which file, and whether the new one counts
+WARN   the certificate that t1 presents on its client port expires in 12 days
+       clients and peers reject an expired certificate
+     → replace the certificate file; `conclavectl cluster certificates` shows its path and whether the new one is in use
 
-NOTE   one voter: its loss is the loss of the service
+NOTE   one voter: the cluster is unavailable if it fails
        three voters survive the loss of one
-     → twice: `conclavectl member add NAME --peer-urls=URL --learner`, start it, then `conclavectl member promote ID`
+     → add two members; for each: `conclavectl member add NAME --peer-urls=URL --learner`, start it, then `conclavectl member promote ID`
 
-0 wrong, 1 soon, 1 to note.
+Errors: 0, warnings: 1, notes: 1.
 ```
 
 `conclavectl top` shows what members do, each second anew: q ends it, the arrows choose the column to sort by, k shows which keys change. What a
@@ -519,7 +519,7 @@ prefix of their own and are deleted at the end, also after Ctrl-C; their history
 
 ```console
 $ conclavectl bench put --seconds=3
-put: 50 clients over 5 connections, as fast as they are answered, for 3.0 s
+put: 50 clients over 5 connections, no rate limit, for 3.0 s
 6617 requests, 2198 a second; 0 failed
 ┌──────────┬───────┬───────┬───────┬───────┬───────┐
 │ MS: MEAN │  P50  │  P90  │  P99  │ P99.9 │  MAX  │

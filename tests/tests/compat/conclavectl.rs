@@ -61,7 +61,7 @@ async fn operators_ask_and_act() -> Result<()> {
     let ids = [cluster.has_started(leader, old).await?, cluster.has_started(leader, through).await?];
     let [old_id, through_id] = ids.map(|id| format!("{id:x}"));
     let may = ours.run(&["cluster", "can-stop", &old_id], "")?;
-    ensure!(may.success && may.out.contains("may be stopped: 2 voters would be well, 2 are needed"), "{may:?}");
+    ensure!(may.success && may.out.contains("may be stopped: 2 voters would be healthy, 2 are needed"), "{may:?}");
 
     cluster.kill(old)?;
     eventually("a silent member", async || {
@@ -81,7 +81,7 @@ async fn operators_ask_and_act() -> Result<()> {
     })
     .await?;
     let replaced = ours.run(&["cluster", "replace", &old_id, &new_id], "")?;
-    ensure!(replaced.success && replaced.out.contains("has taken the place of"), "{replaced:?}");
+    ensure!(replaced.success && replaced.out.contains("has replaced"), "{replaced:?}");
     let table = cluster.table(through).await?;
     ensure!(table.len() == 3 && table.iter().all(|member| !member.is_learner), "{table:?}");
 

@@ -54,7 +54,7 @@ async fn what_is_told_is_what_is_shown() -> Result<()> {
     ensure!(half.sha256 == first.sha256 && half.trouble.contains("the key does not match --cert-file"), "{half:?}");
     let ctl = Bare::new(client).by(conclavectl()?);
     let printed = ctl.run(&["cluster", "certificates"], "")?;
-    ensure!(printed.out.contains("the files as they are now are not used: --key-file"), "{printed:?}");
+    ensure!(printed.out.contains("cannot load the current certificate files: --key-file"), "{printed:?}");
 
     fs::write(&served.key, new_key)?;
     let second = told(&server).await?;

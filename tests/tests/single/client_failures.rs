@@ -95,7 +95,7 @@ async fn tls_is_configured_from_pem_files() -> Result<()> {
         .put("a", "1")
         .await?;
     ensure!(
-        options.tls_from_pem(&papers.good.key).is_err_and(|error| error.to_string().contains("holds no certificate"))
+        options.tls_from_pem(&papers.good.key).is_err_and(|error| error.to_string().contains("no certificate found"))
     );
     Ok(())
 }

@@ -33,7 +33,7 @@ fn opens_after_enough_failures_in_its_window() {
     calls(&mut breaker, now, &[false]);
     assert_eq!(open_for(&mut breaker, now), Some(5 * SECOND), "three of the last four");
     let error = breaker.admit(now + 2 * SECOND).expect_err("still open");
-    assert_eq!(error.to_string(), "the circuit is open, for another 3s");
+    assert_eq!(error.to_string(), "the circuit is open for another 3s");
     assert_eq!(open_for(&mut breaker, earlier), Some(5 * SECOND), "time that goes back has not passed");
 }
 

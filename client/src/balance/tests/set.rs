@@ -75,7 +75,7 @@ fn errors_name_the_cause() {
         assert_eq!(says(vec![]), "no instance is registered");
         assert_eq!(
             says(vec![sick("a"), sick("b")]),
-            "none of the 2 instances is healthy: each is reported so, or was ejected"
+            "none of the 2 instances is healthy: each was reported unhealthy or ejected"
         );
         let drained = weighted(&[("a", 0), ("b", 0)]).into_iter().chain([sick("c")]);
         assert_eq!(says(drained.collect()), "all 2 healthy instances have weight 0, so none takes new calls");
@@ -95,21 +95,21 @@ fn bad_input_is_refused() {
     let refused = |result: Option<Error>, expected: &str| assert_eq!(result.expect(expected).to_string(), expected);
     for epsilon in [0.0, -1.0, f64::NAN, f64::INFINITY] {
         let error = Balancer::new(Method::BoundedRing { epsilon }, 0).err();
-        refused(error, &format!("epsilon is {epsilon}, and must be from 0.01 to 10"));
+        refused(error, &format!("epsilon is {epsilon}, but must be from 0.01 to 10"));
     }
     let now = Instant::now();
     let outliers = OutlierSettings { max_share: 1.5, ..OutlierSettings::default() };
-    refused(Outliers::new(outliers, now).err(), "max_share is 1.5, and must be from 0 to 1");
+    refused(Outliers::new(outliers, now).err(), "max_share is 1.5, but must be from 0 to 1");
     let breaker = BreakerSettings { window: 5, failures: 6, ..BreakerSettings::default() };
-    refused(CircuitBreaker::new(breaker).err(), "failures is 6, and must be from 1 to 5");
+    refused(CircuitBreaker::new(breaker).err(), "failures is 6, but must be from 1 to 5");
     let breaker = BreakerSettings { window: 65, ..breaker };
-    refused(CircuitBreaker::new(breaker).err(), "window is 65, and must be from 1 to 64");
+    refused(CircuitBreaker::new(breaker).err(), "window is 65, but must be from 1 to 64");
     let second = Duration::from_secs(1);
-    refused(RetryBudget::new(-0.1, 1, second, now).err(), "ratio is -0.1, and must be from 0 to 10");
-    refused(RetryBudget::new(0.1, 1, second / 2, now).err(), "window in seconds is 0.5, and must be from 1 to 3600");
-    refused(HedgeDelay::new(1.0, second..=second).err(), "quantile is 1, and must be from 0.5 to 0.999");
+    refused(RetryBudget::new(-0.1, 1, second, now).err(), "ratio is -0.1, but must be from 0 to 10");
+    refused(RetryBudget::new(0.1, 1, second / 2, now).err(), "window in seconds is 0.5, but must be from 1 to 3600");
+    refused(HedgeDelay::new(1.0, second..=second).err(), "quantile is 1, but must be from 0.5 to 0.999");
     let error = HedgeDelay::new(0.9, second * 2..=second).err();
-    refused(error, "shortest delay in seconds is 2, and must be from 0 to 1");
+    refused(error, "shortest delay in seconds is 2, but must be from 0 to 1");
 }
 
 /// With the maximum instances and weights, no sum overflows and no method is slow.

@@ -207,7 +207,7 @@ impl Worker for Asker {
                 match arrived.await {
                     Some(true) => Ok(()),
                     Some(false) => Err(Fault::Refused("the watch ended".to_owned())),
-                    None => Err(Fault::Refused("no event came in time".to_owned())),
+                    None => Err(Fault::Refused("timed out waiting for an event".to_owned())),
                 }
             }
             What::Lease => {

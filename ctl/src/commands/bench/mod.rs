@@ -32,7 +32,7 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     let mut stop = Stop::new()?;
     let clients = load::clients(&session, args.clients, args.connections).await?;
     let mut cleaner = clients[0].clone();
-    eprintln!("All keys lie under {}, and are deleted at the end.", shared.prefix);
+    eprintln!("Test keys are written under {} and deleted at the end.", shared.prefix);
     let mut leases = Vec::new();
     let load = async {
         if kind == Kind::Get {
@@ -49,7 +49,8 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     let load = load.await;
     let ended = asker::end_leases(&mut cleaner, leases).await;
     let cleaned = load::clean(&mut cleaner, shared.prefix.as_bytes()).await.map_err(|fault| {
-        Failure::from(fault).hint(format!("Keys were left: `conclavectl del --prefix {}`", shared.prefix))
+        Failure::from(fault)
+            .hint(format!("Test keys remain; delete them with `conclavectl del --prefix {}`", shared.prefix))
     });
     let load = load?;
     let report = Report::new(args, &load);
@@ -58,25 +59,26 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     ended?;
     match (load.stopped, load.service.count()) {
         (true, _) => Err(Failure::silent(code::INTERRUPTED)),
-        (false, 0) => Err(Failure::new(code::ERROR, "no request was answered as it should be")),
+        (false, 0) => Err(Failure::new(code::ERROR, "no request succeeded")),
         _ => Ok(()),
     }
 }
 
 fn check(args: &Bench) -> Result<Kind, Failure> {
-    let names = || "It is one of put, get, txn, watch, lease and lock.";
+    let names = || "Use put, get, txn, watch, lease or lock.";
     let [name] = args.args.as_slice() else {
-        return Err(Failure::bad_args("bench needs 1 argument: what to ask for").hint(names()));
+        return Err(Failure::bad_args("bench needs 1 argument: the request type").hint(names()));
     };
-    let kind = Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("bench knows no {name:?}")).hint(names()))?;
+    let kind =
+        Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("unknown request type {name:?}")).hint(names()))?;
     let digits = args.keys.saturating_sub(1).to_string().len();
     let wrong = [
-        (args.clients == 0 || args.clients > MOST_CLIENTS, format!("--clients is a number from 1 to {MOST_CLIENTS}")),
-        (args.connections == 0, "--connections is a number from 1 on".to_owned()),
-        (args.seconds == 0, "--seconds is a number from 1 on".to_owned()),
-        (args.keys == 0, "--keys is a number from 1 on".to_owned()),
-        (!args.rate.is_finite() || args.rate < 0.0, "--rate is a number of requests a second".to_owned()),
-        (args.key_size < digits, format!("--key-size is {digits} at least, for --keys={}", args.keys)),
+        (args.clients == 0 || args.clients > MOST_CLIENTS, format!("--clients must be from 1 to {MOST_CLIENTS}")),
+        (args.connections == 0, "--connections must be at least 1".to_owned()),
+        (args.seconds == 0, "--seconds must be at least 1".to_owned()),
+        (args.keys == 0, "--keys must be at least 1".to_owned()),
+        (!args.rate.is_finite() || args.rate < 0.0, "--rate must be a number of requests per second".to_owned()),
+        (args.key_size < digits, format!("--key-size must be at least {digits} for --keys={}", args.keys)),
     ];
     match wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
         Some((_, why)) => Err(Failure::bad_args(why)),
@@ -141,11 +143,11 @@ impl<'a> Report<'a> {
     }
 
     fn json(&self) -> String {
-        serde_json::to_string(self).expect("text and numbers always become JSON") + "\n"
+        serde_json::to_string(self).expect("strings and numbers serialize to JSON") + "\n"
     }
 
     fn text(&self) -> String {
-        let pace = self.rate.map_or("as fast as they are answered".to_owned(), |rate| format!("{rate} due a second"));
+        let pace = self.rate.map_or("no rate limit".to_owned(), |rate| format!("target rate {rate}/s"));
         let Latency { mean, p50, p90, p99, p999, max } = self.latency_ms;
         let mut out = format!(
             "{}: {} clients over {} connections, {pace}, for {:.1} s\n{} requests, {:.0} a second; {} failed\n",
@@ -184,8 +186,8 @@ mod tests {
         type Harm = fn(&mut Bench);
         let harms: [(Harm, &str); 5] = [
             (|args| args.args.clear(), "needs 1 argument"),
-            (|args| args.args[0] = "putt".to_owned(), "knows no \"putt\""),
-            (|args| args.key_size = 3, "--key-size is 4 at least"),
+            (|args| args.args[0] = "putt".to_owned(), "unknown request type \"putt\""),
+            (|args| args.key_size = 3, "--key-size must be at least 4"),
             (|args| args.clients = 0, "--clients"),
             (|args| args.rate = f64::NAN, "--rate"),
         ];

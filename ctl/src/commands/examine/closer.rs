@@ -85,7 +85,7 @@ async fn endpoints(session: &Session, globals: &Globals) -> Vec<Asked> {
     }
     let mut asked = Vec::new();
     for task in tasks {
-        asked.push(task.await.expect("it does not panic and is not aborted"));
+        asked.push(task.await.expect("the task neither panics nor is aborted"));
     }
     asked
 }

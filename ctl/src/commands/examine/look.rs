@@ -61,7 +61,7 @@ impl Lookout {
         let alarms = endpoint::alarms(&mut self.client, deadline).await.map(|answer| answer.alarms).unwrap_or_default();
         let mut members = Vec::new();
         for task in tasks {
-            let (seen, client) = task.await.expect("it does not panic and is not aborted");
+            let (seen, client) = task.await.expect("the task neither panics nor is aborted");
             self.each.extend(client.map(|client| (seen.member.client_ur_ls.clone(), client)));
             members.push(seen);
         }
@@ -72,7 +72,7 @@ impl Lookout {
 
 fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, String> {
     let targets: Vec<_> = member.client_ur_ls.iter().map(|url| Endpoint::parse(url)).collect::<Result<_, _>>()?;
-    if targets.is_empty() { Err("it has not told where it serves".to_owned()) } else { Ok(targets) }
+    if targets.is_empty() { Err("it has not published its client URLs".to_owned()) } else { Ok(targets) }
 }
 
 /// Returns the member's first client URL.

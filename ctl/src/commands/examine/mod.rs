@@ -170,7 +170,7 @@ impl Picture {
     pub(super) fn headline(&self) -> String {
         let leading = self.leader().and_then(|id| self.members.iter().find(|seen| seen.member.id == id));
         format!(
-            "Cluster {:x}: {} members, {} answer. Leader: {}. Revision: {}.\n",
+            "Cluster {:x}: {} members, {} responding. Leader: {}. Revision: {}.\n",
             self.cluster,
             self.members.len(),
             self.answered().count(),

@@ -58,7 +58,7 @@ impl Pages {
         let tasks: Vec<_> = self.0.iter().map(|place| tokio::task::spawn_local(visit(place.clone()))).collect();
         let mut all = Vec::new();
         for task in tasks {
-            all.push(task.await.expect("it does not panic and is not aborted"));
+            all.push(task.await.expect("the task neither panics nor is aborted"));
         }
         all
     }
@@ -68,7 +68,7 @@ async fn visit(place: Place) -> Visited {
     let found = async {
         let visit = place.visitor?.get(METRICS).await?;
         let page = Page::parse(&visit.text);
-        let member = place.member.or_else(|| page.member()).ok_or("it does not say whose it is")?;
+        let member = place.member.or_else(|| page.member()).ok_or("the page has no member ID")?;
         Ok(Found { member, page, ahead: visit.ahead, certificate: visit.certificate })
     };
     Visited { place: place.text, member: place.member, found: found.await }
@@ -84,7 +84,7 @@ impl Picture {
                         (seen.page, seen.ahead, seen.certificate) = (Some(found.page), found.ahead, found.certificate);
                         continue;
                     }
-                    None => format!("it is of {:x}, which is no member", found.member),
+                    None => format!("the page belongs to {:x}, which is not a member", found.member),
                 },
                 // An unreachable member is reported separately.
                 Err(_) if self.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,

@@ -68,9 +68,9 @@ fn findings_include_a_remedy() {
     assert_eq!(
         texts,
         [
-            "m1 does not answer at http://m1:2379: connection refused",
+            "m1 does not respond at http://m1:2379: connection refused",
             "m3 is 99990 entries behind",
-            "alarm NOSPACE of m2: writes are refused",
+            "alarm NOSPACE of m2: writes are rejected",
         ]
     );
     assert!(found[2].todo.contains("compaction 7") && found[2].todo.contains("alarm disarm"), "{found:?}");
@@ -84,14 +84,14 @@ fn a_missing_leader_is_reported_first() {
     picture.agreed = false;
     let found = findings(&picture);
     assert_eq!((found[0].rule, found[0].weight), ("no-leader", Weight::Wrong));
-    assert!(found[0].what.contains("1 of 3 voters answer, 2 are needed"), "{found:?}");
+    assert!(found[0].what.contains("1 of 3 voters respond, 2 are needed"), "{found:?}");
 }
 
 #[test]
 fn membership_problems_are_reported() {
     let register = |learner| {
         after(|picture| {
-            picture.members.push(seen(4, Err("it has not told where it serves".to_owned())));
+            picture.members.push(seen(4, Err("it has not published its client URLs".to_owned())));
             (picture.members[3].member.name, picture.members[3].member.is_learner) = (String::new(), learner);
         })
     };

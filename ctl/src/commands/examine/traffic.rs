@@ -89,7 +89,8 @@ impl Traffic {
             let first = responses.message().await?.unwrap_or_default();
             if first.canceled { Err(tonic::Status::permission_denied(first.cancel_reason)) } else { Ok(responses) }
         });
-        let responses = opened.await.unwrap_or_else(|| Err(tonic::Status::deadline_exceeded("no answer in time")));
+        let responses =
+            opened.await.unwrap_or_else(|| Err(tonic::Status::deadline_exceeded("timed out waiting for a response")));
         Ok(Self { responses: responses.map_err(Fault::Status)?, _requests: requests })
     }
 

@@ -94,7 +94,7 @@ pub(super) async fn run<W: Worker + 'static>(pace: Pace, workers: Vec<W>, stop: 
         workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pace.clone(), load.clone()))).collect();
     let all = async {
         for task in tasks {
-            task.await.expect("it does not panic and is not aborted");
+            task.await.expect("the task neither panics nor is aborted");
         }
     };
     tokio::pin!(all);

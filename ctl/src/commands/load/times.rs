@@ -63,7 +63,7 @@ impl Times {
 fn place(nanos: u64) -> usize {
     let doublings = nanos.checked_ilog2().unwrap_or(0).saturating_sub(STEPS);
     let place = (u64::from(doublings) << STEPS) + (nanos >> doublings);
-    usize::try_from(place).expect("there are four thousand places")
+    usize::try_from(place).expect("the histogram has about 4,000 buckets")
 }
 
 /// Returns a bucket's largest value.

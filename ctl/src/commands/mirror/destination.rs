@@ -55,7 +55,7 @@ impl Checkpoint {
     }
 
     fn value(&self) -> Bytes {
-        serde_json::to_vec(self).expect("texts and numbers become JSON").into()
+        serde_json::to_vec(self).expect("strings and numbers serialize to JSON").into()
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
         other => return Err(other.not_supported()),
     };
     if args.every < SHORTEST {
-        return Err(Failure::bad_args("--every is 100ms at least"));
+        return Err(Failure::bad_args("--every must be at least 100ms"));
     }
     let places = places(&args.metrics.metrics_urls)?;
     let mut stop = Stop::new()?;
@@ -74,7 +74,7 @@ async fn next(looks: &mut Looks, changes: &mut Changes, stop: &mut Stop) -> Resu
         () = stop.asked() => Ok(None),
         never = changes.follow() => match never {},
         look = looks.recv() => {
-            let mut sample = look.expect("looks end with this program")?;
+            let mut sample = look.expect("the polling task runs until the program exits")?;
             sample.changes = changes.take();
             Ok(Some(sample))
         }
@@ -88,18 +88,18 @@ async fn live(first: Sample, mut looks: Looks, mut changes: Changes, mut stop: S
     let (mut keys, mut sorted, mut before) = (terminal::keys(), 0, first);
     let (mut view, mut trouble) = (View::new(&before, &before), String::new());
     loop {
-        terminal.draw(&format!("{}{trouble}q ends, ← → sort, k shows which keys change", view.text(sorted)))?;
+        terminal.draw(&format!("{}{trouble}q quits, ← → sort, k shows which keys change", view.text(sorted)))?;
         tokio::select! {
             () = stop.asked() => return Ok(()),
             never = changes.follow() => match never {},
-            look = looks.recv() => match look.expect("looks end with this program") {
+            look = looks.recv() => match look.expect("the polling task runs until the program exits") {
                 Ok(mut now) => {
                     now.changes = changes.take();
                     view = View::new(&before, &now);
                     (before, trouble) = (now, String::new());
                 }
                 // The failure may be brief, so keep the last view.
-                Err(failure) => trouble = format!("! nobody answers now: {failure}"),
+                Err(failure) => trouble = format!("! no member responds: {failure}"),
             },
             key = keys.recv() => match key.unwrap_or(Key::Quit) {
                 Key::Quit => return Ok(()),

@@ -194,7 +194,7 @@ impl View {
 
     /// One line.
     pub(super) fn json(&self) -> String {
-        serde_json::to_string(self).expect("text and numbers always become JSON") + "\n"
+        serde_json::to_string(self).expect("strings and numbers serialize to JSON") + "\n"
     }
 
     /// Sorted by the column of this number, the largest first; 0 leaves the members in their order.
@@ -221,7 +221,7 @@ impl View {
             members.sort_by(|a, b| value(b).total_cmp(&value(a)));
         }
         let line = |row: &&Row| {
-            let role = if row.answers { row.role } else { "no answer" };
+            let role = if row.answers { row.role } else { "no response" };
             let cell = |column: &&Column| row.figure(column).map_or_else(String::new, column.show);
             [row.name.clone(), role.to_owned()].into_iter().chain(shown.iter().map(cell)).collect()
         };
@@ -323,7 +323,7 @@ mod tests {
         let mut view = View::new(&sample(10.0, 100, 50), &sample(12.0, 300, 250));
         let text = view.text(0);
         assert!(text.contains("WRITES/s") && !text.contains("READS/s"), "{text}");
-        assert!(text.contains("! m3 does not answer"), "{text}");
+        assert!(text.contains("! m3 does not respond"), "{text}");
         let place = |text: &str, what: &str| text.find(what).unwrap_or_else(|| panic!("{what}: {text}"));
         assert!(place(&text, "│   m1 │") < place(&text, "│   m2 │"));
         let largest = view.columns().iter().position(|column| column.name == "size").map_or(0, |place| place + 1);

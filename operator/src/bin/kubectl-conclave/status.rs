@@ -32,11 +32,11 @@ pub(crate) fn screen(look: &Look) -> String {
     out += &format!("\n{}", columns(&rows));
     let open: Vec<_> = look.objects.operations.iter().filter_map(under_way).collect();
     if !open.is_empty() {
-        out += &format!("\nUnder way:\n{}", open.concat());
+        out += &format!("\nIn progress:\n{}", open.concat());
     }
     // Several conditions carry the same reason.
     if let Some(condition) = status.conditions.iter().rfind(needs_a_person) {
-        out += &format!("\nNeeds a person: {}: {}\n", condition.reason, condition.message);
+        out += &format!("\nManual action needed: {}: {}\n", condition.reason, condition.message);
     }
     out
 }

@@ -132,7 +132,7 @@ async fn three_members_move_with_one_restart() -> Result<()> {
     let mut first = cluster.members[0].server.take().context("it runs")?;
     tokio::task::spawn_blocking(move || first.stop()).await??;
     refused(folder.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
-    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must say")?;
+    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must be one of")?;
     for member in &mut cluster.members {
         done(folder.path(), &format!("{import} --skip-hash-check --data-dir={0} --name={0}", member.name))?;
         (member.server, member.data_dir) = (None, folder.path().join(&member.name));

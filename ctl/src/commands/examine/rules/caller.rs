@@ -23,7 +23,7 @@ pub(super) fn clusters(picture: &Picture) -> Vec<Finding> {
         "clusters",
         Weight::Wrong,
         format!("--endpoints names members of different clusters: {}", each.join(", ")),
-        "what is written to one is not found in the other, and which one is asked is chance",
+        "each command may reach either cluster, and they hold different data",
         "name the members of one cluster only; `conclavectl member list` at each endpoint shows its members",
     )]
 }
@@ -45,21 +45,21 @@ pub(super) fn unreached(picture: &Picture) -> Vec<Finding> {
             return Some(finding(
                 "scheme",
                 Weight::Wrong,
-                format!("{} speaks {scheme}, and was asked in {other}: {why}", asked.endpoint),
-                "it is not reached with these settings",
+                format!("{} uses {scheme}, but was contacted over {other}: {why}", asked.endpoint),
+                "the endpoint is unreachable with these settings",
                 format!("--endpoints={scheme}://{place}{certificates}"),
             ));
         }
         (!told.contains(&place)).then(|| {
             let (weight, consequence) = if picture.members.is_empty() {
-                (Weight::Wrong, "no command gets through there")
+                (Weight::Wrong, "commands sent to this endpoint fail")
             } else {
-                (Weight::Soon, "commands that try it first lose time, and have one place less to go to")
+                (Weight::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
             };
             finding(
                 "endpoint",
                 weight,
-                format!("nobody answers at {}, which --endpoints names: {why}", asked.endpoint),
+                format!("no response from {}, which is listed in --endpoints: {why}", asked.endpoint),
                 consequence,
                 "correct --endpoints, or start the member there",
             )
@@ -76,8 +76,8 @@ pub(super) fn bare(picture: &Picture) -> Vec<Finding> {
     vec![finding(
         "certificates-unused",
         Weight::Note,
-        format!("certificates are given, and {} is reached without TLS", bare.join(", ")),
-        "everybody on the way reads passwords and data, though it looks encrypted",
+        format!("certificates are given, but {} is reached without TLS", bare.join(", ")),
+        "passwords and data are sent unencrypted",
         format!("--endpoints={}", bare.join(",").replace("http://", "https://")),
     )]
 }
@@ -97,7 +97,7 @@ pub(super) fn alone(picture: &Picture) -> Vec<Finding> {
         "one-endpoint",
         Weight::Note,
         format!("--endpoints names one of {} members", picture.members.len()),
-        format!("when {} stops, no command gets through, though the cluster serves", name(&named.member)),
+        format!("if {} stops, commands fail even though the cluster is available", name(&named.member)),
         format!("--endpoints={}", urls.cloned().collect::<Vec<_>>().join(",")),
     )]
 }
@@ -109,8 +109,8 @@ pub(super) fn unchecked(picture: &Picture) -> Vec<Finding> {
     vec![finding(
         "unchecked",
         Weight::Note,
-        "--insecure-skip-tls-verify: nobody checks who the members are",
-        "anybody in between can read and change everything",
-        "--cacert=FILE with the authority that signed their certificates, instead",
+        "--insecure-skip-tls-verify: member certificates are not verified",
+        "an attacker on the network can read and modify all traffic",
+        "use --cacert=FILE with the CA that signed the members' certificates instead",
     )]
 }

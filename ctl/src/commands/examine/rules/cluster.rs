@@ -20,9 +20,9 @@ pub(super) fn leader(picture: &Picture) -> Vec<Finding> {
     vec![finding(
         "no-leader",
         Weight::Wrong,
-        format!("no leader that a majority follows: {up} of {voters} voters answer, {} are needed", voters / 2 + 1),
-        "no write is possible, and no read that asks a majority",
-        "start the members that do not answer, and look at the network between them",
+        format!("no leader with a quorum: {up} of {voters} voters respond, {} are needed", voters / 2 + 1),
+        "writes and linearizable reads fail",
+        "start the members that do not respond, and check the network between them",
     )]
 }
 
@@ -34,10 +34,10 @@ pub(super) fn alarms(picture: &Picture) -> Vec<Finding> {
             Ok(pb::AlarmType::Nospace) => finding(
                 "alarm-nospace",
                 Weight::Wrong,
-                format!("alarm NOSPACE of {who}: writes are refused"),
-                "nobody can write until there is space and the alarm is cleared",
+                format!("alarm NOSPACE of {who}: writes are rejected"),
+                "writes fail until space is freed and the alarm is cleared",
                 format!(
-                    "`conclavectl compaction {}`, delete what is not needed, `conclavectl defrag --cluster`, then \
+                    "`conclavectl compaction {}`, delete unneeded keys, `conclavectl defrag --cluster`, then \
                      `conclavectl alarm disarm`",
                     picture.revision()
                 ),
@@ -46,7 +46,7 @@ pub(super) fn alarms(picture: &Picture) -> Vec<Finding> {
                 "alarm-corrupt",
                 Weight::Wrong,
                 format!("alarm CORRUPT of {who}: its data differs"),
-                "members may answer the same question differently",
+                "members may return different results for the same read",
                 "compare `conclavectl endpoint hashkv --cluster`, replace the member that differs, then \
                  `conclavectl alarm disarm`",
             ),
@@ -54,7 +54,7 @@ pub(super) fn alarms(picture: &Picture) -> Vec<Finding> {
                 "alarm",
                 Weight::Wrong,
                 format!("alarm {} of {who}", alarm.alarm),
-                "the cluster does not serve as it should",
+                "the cluster may reject requests",
                 "see the release notes of the server's version",
             ),
         }
@@ -72,7 +72,7 @@ pub(super) fn versions(picture: &Picture) -> Vec<Finding> {
         "versions",
         Weight::Note,
         format!("members have different versions: {versions}"),
-        "the cluster does only what the oldest one knows",
+        "only the features of the oldest version are available",
         "finish the upgrade, member by member",
     )]
 }
@@ -88,16 +88,16 @@ pub(super) fn voters(picture: &Picture) -> Vec<Finding> {
         finding(
             "voters",
             Weight::Note,
-            "one voter: its loss is the loss of the service",
+            "one voter: the cluster is unavailable if it fails",
             "three voters survive the loss of one",
-            format!("twice: {todo}"),
+            format!("add two members; for each: {todo}"),
         )
     } else {
         finding(
             "voters",
             Weight::Note,
-            format!("{voters} voters survive no more losses than {}", voters - 1),
-            "the last one costs time at each write, and gives nothing; an odd number is best",
+            format!("{voters} voters tolerate no more failures than {}", voters - 1),
+            "the extra voter slows writes without adding fault tolerance; use an odd number",
             format!("remove one, or add one: {todo}"),
         )
     }]
@@ -116,7 +116,7 @@ pub(super) fn clocks(picture: &Picture) -> Vec<Finding> {
         "clocks",
         Weight::Soon,
         format!("the clocks of {} and {} are {apart:.0} s apart, or more", name(first), name(last)),
-        "certificates and tokens are judged by them, and logs cannot be laid side by side",
-        "`timedatectl` on both machines shows whether NTP sets the clock; have it do so",
+        "clock skew affects certificate and token expiry, and makes logs hard to correlate",
+        "enable NTP on both machines, and check it with `timedatectl`",
     )]
 }

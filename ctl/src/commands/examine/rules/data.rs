@@ -19,8 +19,8 @@ pub(super) fn history(picture: &Picture) -> Vec<Finding> {
     vec![finding(
         "compaction",
         Weight::Soon,
-        format!("revision {old} can still be read, {} changes ago: nobody compacts history", newest - old),
-        "the store grows with every write until its quota stops them",
+        format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
+        "the store grows with every write until it reaches its quota",
         format!("`conclavectl compaction {newest}` now, and start members with --auto-compaction-retention=1h"),
     )]
 }
@@ -40,8 +40,8 @@ pub(super) fn large(picture: &Picture) -> Vec<Finding> {
                     keys.read,
                     keys.all
                 ),
-                "each change and each read moves all of it, to every member and every watcher",
-                "keep it elsewhere, and here only where it is; or cut it into several keys",
+                "every write and read transfers the entire value, including to every member and watcher",
+                "store the value elsewhere and keep a reference here, or split it into several keys",
             )
         })
         .collect()
@@ -63,7 +63,7 @@ pub(super) fn hot(picture: &Picture) -> Vec<Finding> {
                 rate(count),
                 count * 100 / changes.all.max(1)
             ),
-            "each change is an entry of every member's log and disk, and all who write it wait for each other",
+            "every change is written to each member's disk, and the key's writers contend with each other",
             format!("`conclavectl watch {key}` shows what is written; write it less often, or spread it over keys"),
         )
     })
@@ -77,9 +77,9 @@ pub(super) fn users(picture: &Picture) -> Vec<Finding> {
     vec![finding(
         "root-only",
         Weight::Note,
-        format!("users are asked who they are, and there is only {}", users.names.join(", ")),
-        "every program has the password that may do everything",
-        "`conclavectl user add app`, `role add app`, `role grant-permission app readwrite /app/ --prefix`, \
-         `user grant-role app app`, and give programs that one",
+        format!("authentication is enabled, but the only user is {}", users.names.join(", ")),
+        "every client has full administrative access",
+        "`conclavectl user add app`, `role add app`, `role grant-permission app readwrite /app/ --prefix`, `user \
+         grant-role app app`, and connect applications as that user",
     )]
 }

@@ -26,30 +26,33 @@ fn each(picture: &Picture, rule: impl Fn(&Seen, &str) -> Option<Finding>) -> Vec
 pub(super) fn silent(picture: &Picture) -> Vec<Finding> {
     let (voters, up) = (picture.voters().count(), picture.voters().filter(|seen| seen.status.is_ok()).count());
     let spare = match up.checked_sub(voters / 2 + 1) {
-        None => "no write is possible until more voters answer".to_owned(),
+        None => "writes fail until more voters respond".to_owned(),
         Some(0) => "the loss of one more voter stops all writes".to_owned(),
-        Some(more) => format!("the cluster survives the loss of {more} more, not of {}", more + 1),
+        Some(more) => {
+            format!("the number of further failures that the cluster tolerates is {more} instead of {}", more + 1)
+        }
     };
     each(picture, |seen, who| {
         let why = seen.status.as_ref().err()?;
         let (member, id) = (&seen.member, seen.member.id);
-        let spare = if member.is_learner { "it learns nothing meanwhile" } else { &spare };
+        let spare = if member.is_learner { "the learner is not replicating the log" } else { &spare };
         if member.name.is_empty() {
             let weight = if member.is_learner { Weight::Note } else { Weight::Wrong };
             let what = format!("{who} was registered and has never started ({})", member.peer_ur_ls.join(","));
-            let todo = format!("start it, or take it back with `conclavectl member remove {id:x}`");
+            let todo = format!("start it, or remove it with `conclavectl member remove {id:x}`");
             return Some(finding("never-started", weight, what, spare, todo));
         }
         let todo = if why.contains("certificate") {
-            "give it a certificate that --cacert vouches for and that names this address".to_owned()
+            "give it a certificate that --cacert verifies and that is valid for this address".to_owned()
         } else {
             format!(
-                "look at its log and start it; if it is gone for good, `conclavectl member remove {id:x}` and add a new one"
+                "check its log and start it; if it is permanently lost, run `conclavectl member remove {id:x}` and \
+                 add a new member"
             )
         };
         let place = member.client_ur_ls.join(",");
         let place = if place.is_empty() { place } else { format!(" at {place}") };
-        let what = format!("{who} does not answer{place}: {why}");
+        let what = format!("{who} does not respond{place}: {why}");
         Some(finding("silent", Weight::Wrong, what, spare, todo))
     })
 }
@@ -63,8 +66,8 @@ pub(super) fn lag(picture: &Picture) -> Vec<Finding> {
                 "lag",
                 if learner { Weight::Note } else { Weight::Wrong },
                 format!("{who} is {lag} entries behind"),
-                if learner { "it cannot be promoted yet" } else { "it answers serializable reads with what was" },
-                "wait if it has just started; else look at its disk, its network and its log",
+                if learner { "it cannot be promoted yet" } else { "its serializable reads return stale data" },
+                "wait if it has just started; otherwise check its disk, network and log",
             ));
         }
         learner.then(|| {
@@ -72,7 +75,7 @@ pub(super) fn lag(picture: &Picture) -> Vec<Finding> {
                 "learner",
                 Weight::Note,
                 format!("{who} is a learner and has caught up"),
-                "it does not count when others are lost",
+                "a learner does not count towards the quorum",
                 format!("make it a voter with `conclavectl member promote {:x}`", seen.member.id),
             )
         })
@@ -94,15 +97,15 @@ pub(super) fn quota(picture: &Picture) -> Vec<Finding> {
             size(status.db_size_in_use)
         );
         let todo = if percent(status.db_size_in_use) < FULL {
-            "`conclavectl defrag --cluster` gives unused space back".to_owned()
+            "`conclavectl defrag --cluster` reclaims unused space".to_owned()
         } else {
             format!(
-                "`conclavectl compaction {}`, delete what is not needed, `conclavectl defrag --cluster`; or raise \
+                "`conclavectl compaction {}`, delete unneeded keys, `conclavectl defrag --cluster`; or raise \
                  --quota-backend-bytes",
                 picture.revision()
             )
         };
-        Some(finding("quota", Weight::Soon, what, "at 100% all writes are refused", todo))
+        Some(finding("quota", Weight::Soon, what, "at 100% all writes are rejected", todo))
     })
 }
 
@@ -113,8 +116,8 @@ pub(super) fn complaints(picture: &Picture) -> Vec<Finding> {
         let own = errors.into_iter().filter(|error| !error.contains("no leader") && !error.contains("alarm"));
         let who = name(&seen.member);
         own.map(move |error| {
-            let what = format!("{who} says: {error}");
-            finding("complaint", Weight::Wrong, what, "it does not serve as it should", "look at its log")
+            let what = format!("{who} reports: {error}");
+            finding("complaint", Weight::Wrong, what, "the member may reject requests", "check its log")
         })
     };
     picture.members.iter().flat_map(of).collect()
@@ -128,11 +131,11 @@ pub(super) fn disk_speed(picture: &Picture) -> Vec<Finding> {
             "slow-disk",
             if slowest > TOO_SLOW { Weight::Soon } else { Weight::Note },
             format!(
-                "the disk of {who} is slow: one in a hundred writes to its log took up to {:.0} ms, since it started",
+                "the disk of {who} is slow: its 99th percentile log sync latency since startup is up to {:.0} ms",
                 slowest * 1e3
             ),
             "every write waits for the disks of a majority, and a leader that waits too long is replaced",
-            "give the data folder a disk of its own, best an SSD; `iostat -x 1` shows who else uses it",
+            "put the data directory on a dedicated disk, preferably an SSD; check the disk's load with `iostat -x 1`",
         ))
     })
 }
@@ -150,8 +153,12 @@ pub(super) fn disk_room(picture: &Picture) -> Vec<Finding> {
             "disk-full",
             if scarce { Weight::Wrong } else { Weight::Soon },
             format!("the disk of {who} has {left} left, {:.0}% of it", free * 100.0 / all.max(1.0)),
-            if scarce { "growth is refused" } else { "growth is refused before it is full" },
-            "free space on the file system of its data folder, or make it larger",
+            if scarce {
+                "writes that add data are rejected"
+            } else {
+                "writes that add data will be rejected before the disk is full"
+            },
+            "free space on the file system of its data directory, or make it larger",
         ))
     })
 }
@@ -173,17 +180,17 @@ pub(super) fn certificates(picture: &Picture) -> Vec<Finding> {
         ending.map(move |(door, ends, _)| {
             let (days, hours) = ((ends - now) / DAY, (ends - now) / 3600);
             let when = match ends - now {
-                left if left <= 0 => "has ended".to_owned(),
-                left if left < 2 * DAY => format!("ends in {hours} hours"),
-                _ => format!("ends in {days} days"),
+                left if left <= 0 => "has expired".to_owned(),
+                left if left < 2 * DAY => format!("expires in {hours} hours"),
+                _ => format!("expires in {days} days"),
             };
             finding(
                 "certificate",
                 if ends <= now { Weight::Wrong } else { Weight::Soon },
-                format!("the certificate that {who} shows on its {door} port {when}"),
-                "from then on nobody who checks it can connect",
-                "put a new one in place of its file; `conclavectl cluster certificates` shows which file, and whether the \
-                 new one counts",
+                format!("the certificate that {who} presents on its {door} port {when}"),
+                "clients and peers reject an expired certificate",
+                "replace the certificate file; `conclavectl cluster certificates` shows its path and whether the new \
+                 one is in use",
             )
         })
     };
