@@ -1,4 +1,4 @@
-//! One program for all targets: which one it is stands in the environment, so that the server is linked once.
+//! One binary for all fuzz targets, so that the server is linked once. An environment variable selects the target.
 #![no_main]
 
 use std::{env, sync::LazyLock};

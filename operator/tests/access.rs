@@ -1,4 +1,4 @@
-//! From what people ask for to the users and roles of a cluster, which is played by a map.
+//! Tests reconciliation of users and roles against a map that stands in for the cluster.
 
 use conclave_operator::{
     access::{Change, Found, Wanted, changes},
@@ -13,7 +13,7 @@ fn user(name: &str, permissions: &Value) -> ConclaveUser {
     user
 }
 
-/// As a cluster does it, which refuses what makes no sense.
+/// Applies a change as a cluster would, rejecting invalid ones.
 fn apply(found: &mut Found, change: Change) {
     match change {
         Change::AddRole(role) => assert!(found.roles.insert(role, Default::default()).is_none()),
@@ -36,7 +36,7 @@ fn apply(found: &mut Found, change: Change) {
     }
 }
 
-/// With an operator that dies after each of its calls.
+/// Reconciles with an operator that restarts after every call.
 fn settle(found: &mut Found, wanted: &Wanted) -> usize {
     for calls in 0.. {
         match changes(wanted, found).into_iter().next() {
@@ -65,13 +65,13 @@ fn users_are_created_updated_and_removed() {
     assert_eq!(found.roles["conclave.dev/audit"][&(vec![0], vec![0])], Access::Read);
     assert!(found.users["members"].contains("root") && found.users["billing"].contains("conclave.dev/billing"));
 
-    // Less than before, and one that is gone.
+    // Reduce one user's permissions and delete the other.
     let billing = user("billing", &json!([{ "access": "Read", "prefix": "/billing/" }]));
     assert_eq!(settle(&mut found, &Wanted::by(Auth::Enabled, &[billing])), 4);
     assert_eq!(found.roles["conclave.dev/billing"].len(), 1);
     assert!(!found.users.contains_key("audit") && !found.roles.contains_key("conclave.dev/audit"));
 
-    // Nobody says any more whether rights are checked, so that stays.
+    // In unmanaged mode, the authentication setting is left unchanged.
     assert_eq!(settle(&mut found, &Wanted::by(Auth::Unmanaged, &[])), 2);
     assert!(found.checked);
     assert_eq!(settle(&mut found, &Wanted::by(Auth::Disabled, &[])), 1);

@@ -1,4 +1,4 @@
-//! What becomes of a backup that was asked for, when one is due, and the Pods that do the work.
+//! Tests the backup lifecycle, schedules and backup Pods.
 
 use conclave_operator::{
     backup::{Act, Next, Times, next, surplus},
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 const NAME: &str = "conclave-20261121T234600Z-0000000000000012345-9f3c61d2a04b77e5";
-/// When containers end here.
+/// The time at which containers finish in these tests.
 const ENDED: &str = "2026-09-21T14:13:20Z";
 const ENDED_S: u64 = 1_790_000_000;
 
@@ -33,7 +33,7 @@ fn pod(attempt: i32, phase: &str, containers: &[Value]) -> Pod {
     pod
 }
 
-/// As conclavectl writes it (`ctl/src/backup/golden`).
+/// Returns a container status with conclavectl's golden manifest (`ctl/src/backup/golden`).
 fn stored() -> Value {
     container("store", 0, include_str!("../../ctl/src/backup/golden/manifest.json"))
 }
@@ -88,7 +88,7 @@ fn a_failed_backup_is_retried_up_to_a_limit() {
     assert_eq!((taken_away.act, taken_away.status.phase), (Act::Rest, BackupPhase::Failed));
 }
 
-/// Its node is gone, and nobody says so.
+/// Its node has disappeared without being reported.
 #[test]
 fn a_pod_stuck_terminating_does_not_block_retries() {
     let mut stuck = pod(1, "Running", &[]);
@@ -130,7 +130,7 @@ fn missed_runs_cause_one_catch_up_backup() {
     }
 }
 
-/// Two operators that find the same time due make one backup.
+/// Two operators that handle the same scheduled time create one backup.
 #[test]
 fn a_scheduled_backup_is_named_by_its_time() {
     let schedule: ConclaveBackupSchedule = serde_json::from_value(json!({

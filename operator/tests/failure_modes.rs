@@ -1,5 +1,5 @@
-//! How operators of such stores have lost data or stood still, one test each, under the numbers that `docs/operator.md` gives them.
-//! Each shows the planner a situation and says what it must answer.
+//! One test for each way in which similar operators have lost data or stalled, numbered as in `docs/operator.md`. Each
+//! comment describes the failure, and each test checks the planner's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::situations::{
     settled, silence, stamp, step, voter, waits, with,
 };
 
-/// An emptied disk made the first member begin a fresh cluster, which then served an empty store.
+/// An emptied disk made the first member bootstrap a new cluster, which then served an empty store.
 #[test]
 fn f01_a_cluster_bootstraps_once() {
     let founding = with(settled(1), |seen| {
@@ -24,7 +24,7 @@ fn f01_a_cluster_bootstraps_once() {
     });
     assert_eq!(step(&founding), Step::CreatePod { serial: Serial(1), mode: Mode::Found });
 
-    // As soon as the cluster is known, the Pod that may begin one is exchanged, before anybody joins.
+    // Once the cluster ID is known, the bootstrap Pod is replaced before any member joins.
     let known = with(settled(1), |seen| {
         seen.wanted.replicas = 3;
         pod_of(seen, 1).mode = Mode::Found;
@@ -36,7 +36,7 @@ fn f01_a_cluster_bootstraps_once() {
     });
     assert_eq!(step(&without_pod), Step::CreatePod { serial: Serial(1), mode: Mode::Resume(Some(id(1))) });
 
-    // The seed's disk was emptied: it is replaced as any other.
+    // A seed with an emptied disk is replaced like any other member.
     let emptied = with(settled(3), |seen| {
         pod_of(seen, 1).state = PodState::Refused;
         member(seen, 1).silent_since_s = Some(NOW_S - 1);
@@ -67,7 +67,7 @@ fn f03_an_unreachable_cluster_is_not_treated_as_absent() {
     assert_eq!(reason(&silent), Reason::QuorumLost);
     let lately = with(silent.clone(), |seen| seen.cluster = Cluster::Silent { since_s: NOW_S - 1 });
     assert!(waits(&lately).contains("elect a leader"));
-    // Whatever is missing, nothing is begun.
+    // Missing Pods and disks never cause a new bootstrap.
     let bare = with(silent, |seen| {
         seen.pods.clear();
         seen.disks.clear();
@@ -89,7 +89,7 @@ fn f04_each_pod_has_its_own_mode() {
     assert_eq!(step(&old_hand), Step::CreatePod { serial: Serial(2), mode: Mode::Resume(Some(id(2))) });
 }
 
-/// The member list that a Pod was once given had become wrong, and it crashed for ever.
+/// A Pod's original member list became outdated, and the Pod crash-looped.
 #[test]
 fn f05_arguments_are_regenerated_for_each_pod() {
     // It joined, and is now a member; its next Pod does not join again.
@@ -99,7 +99,7 @@ fn f05_arguments_are_regenerated_for_each_pod() {
     assert_eq!(step(&gone), Step::CreatePod { serial: Serial(3), mode: Mode::Resume(Some(id(3))) });
 }
 
-/// After Pods were lost, the operator made the cluster as small as what it saw.
+/// After Pods were lost, the operator shrank the cluster to the observed size.
 #[test]
 fn f06_lost_pods_do_not_shrink_the_cluster() {
     let one_left = with(settled(5), |seen| {
@@ -115,7 +115,7 @@ fn f06_lost_pods_do_not_shrink_the_cluster() {
     assert_eq!(begins(&lost), Kind::Add { serial: Serial(6), instead_of: Some(id(5)) });
 }
 
-/// One member that was not well stopped everything, its own removal too.
+/// One unhealthy member blocked all operations, including its own removal.
 #[test]
 fn f07_one_unhealthy_member_does_not_block_scaling() {
     let ill = |seen: &mut Observed| member(seen, 2).silent_since_s = Some(NOW_S - 10);
@@ -129,7 +129,7 @@ fn f07_one_unhealthy_member_does_not_block_scaling() {
         seen.wanted.replicas = 5;
     });
     assert_eq!(begins(&more), Kind::Add { serial: Serial(4), instead_of: None });
-    // What it is needed for waits.
+    // Operations that need the member wait.
     let needed = with(settled(5), |seen| {
         seen.wanted.replicas = 3;
         roster(seen).members.values_mut().for_each(|member| member.remove = Err("it is needed".to_owned()));
@@ -137,7 +137,7 @@ fn f07_one_unhealthy_member_does_not_block_scaling() {
     assert!(waits(&needed).contains("to be healthy"));
 }
 
-/// Status was joined by places in lists, and the leader was somebody else.
+/// Statuses were matched by list position, which identified the wrong leader.
 #[test]
 fn f08_members_are_known_by_id() {
     let outdated = |leader| {
@@ -182,7 +182,7 @@ fn f10_disks_outlive_their_resource() {
         seen.pods.clear();
     });
     assert_eq!(plan(&deleted), Plan::Settled);
-    // Whoever makes the resource again is not shown an empty store.
+    // Recreating the resource adopts the disks instead of starting empty.
     let again = with(nothing(3), |seen| seen.disks = deleted.disks);
     assert!(matches!(step(&again), Step::Note(Status { stage: Stage::Running { cluster: CLUSTER, .. }, .. })));
     let unwanted = with(settled(1), |seen| {
@@ -192,7 +192,7 @@ fn f10_disks_outlive_their_resource() {
     assert_eq!(step(&unwanted), Step::DeleteDisk { serial: Serial(1) });
 }
 
-/// A disk that is deleted while its Pod runs stays for ever, and with it everything behind it.
+/// A disk deleted while its Pod was running never finished terminating, and blocked all later steps.
 #[test]
 fn f11_removal_order_is_member_then_pod_then_disk() {
     let mut seen = with(settled(3), |seen| seen.wanted.replicas = 1);
@@ -211,7 +211,7 @@ fn f11_removal_order_is_member_then_pod_then_disk() {
     assert_eq!(step(&seen), Step::KeepDisk { serial: Serial(3) });
 }
 
-/// An old cache made an operator delete what had been made anew meanwhile.
+/// A stale cache made an operator delete an object that had been recreated.
 #[test]
 fn f12_destructive_steps_have_preconditions() {
     let restart = with(settled(3), |seen| operation(seen, Kind::Restart { serial: Serial(2), pod: stamp(2) }));
@@ -239,7 +239,7 @@ fn f12_destructive_steps_have_preconditions() {
     assert_eq!(act(&leftover).guards, [Guard::Disk(Serial(3), stamp(3)), Guard::Unlisted(Serial(3)), Guard::Status(7)]);
 }
 
-/// A Pod whose image does not exist was waited for, and the corrected one never came.
+/// The operator waited for a Pod with a missing image, and never applied the corrected template.
 #[test]
 fn f13_outdated_pods_that_are_not_running_are_replaced_first() {
     let mut seen = with(settled(3), |seen| {
@@ -271,9 +271,9 @@ fn f14_all_pods_start_in_parallel() {
     }
 }
 
-/// A new authority was trusted by the operator and not yet by the members, or the other way round: nobody could reach anybody.
+/// The operator trusted a new CA before the members did, or vice versa, which broke all connections.
 ///
-/// Walks through all orders in which members load what they are given.
+/// Explores every order in which members can load their files.
 #[test]
 fn f17_ca_rotation_never_breaks_trust() {
     let [old, new] = [1, 2].map(|byte| Authority([byte; 32]));
@@ -285,7 +285,7 @@ fn f17_ca_rotation_never_breaks_trust() {
             continue;
         }
         seen.push((given.clone(), loaded.clone()));
-        // The operator has what it gave.
+        // The operator uses the files that it last issued.
         let all = || loaded.iter().chain([&given]);
         assert!(all().all(|one| all().all(|other| one.trusted.contains(&other.signed_by))), "{given:?} {loaded:?}");
         for place in 0..loaded.len() {
@@ -322,7 +322,7 @@ fn f18_quorum_loss_does_not_restart_running_pods() {
     assert_eq!(reason(&silent), Reason::QuorumLost);
 }
 
-/// Budgets kept nodes from being drained, or let too many go while members came and went.
+/// Disruption budgets blocked node drains, or allowed too many evictions during scaling.
 #[test]
 fn f19_disruption_budgets_keep_quorum_and_allow_drains() {
     let budget =
@@ -332,7 +332,7 @@ fn f19_disruption_budgets_keep_quorum_and_allow_drains() {
     assert_eq!(min_available(&with(settled(3), silence)), Some(2));
 }
 
-/// Members that were stopped took themselves out of the cluster, until nobody was left.
+/// Stopping members removed themselves from the cluster, until none was left.
 #[test]
 fn f20_a_restart_does_not_change_membership() {
     let mut seen = with(settled(3), |seen| operation(seen, Kind::Restart { serial: Serial(1), pod: stamp(1) }));
@@ -344,12 +344,12 @@ fn f20_a_restart_does_not_change_membership() {
     seen.pods.remove(&Serial(1));
     member(&mut seen, 1).silent_since_s = Some(NOW_S);
     assert_eq!(step(&seen), Step::CreatePod { serial: Serial(1), mode: Mode::Resume(Some(id(1))) });
-    // The same of a cluster that rests.
+    // The same holds for hibernation.
     let resting = with(settled(3), |seen| seen.wanted.life = Life::Hibernating);
     assert_eq!(step(&resting), Step::DeletePod { serial: Serial(1), force: false });
 }
 
-/// A majority was lost, and the operator tried for ever, or made a cluster of what was left without being asked.
+/// After losing a majority, the operator retried forever, or rebuilt the cluster from the survivors without consent.
 #[test]
 fn f21_quorum_loss_needs_manual_recovery() {
     let mut seen = with(settled(3), |seen| {
@@ -363,7 +363,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     let Step::Note(Status { stage, .. }) = step(&seen) else { panic!("not noted") };
     assert_eq!(stage, Stage::Recovering { recovery, lost: CLUSTER, remade: false });
     seen.status.stage = stage;
-    // Everybody else is kept out before the new cluster begins.
+    // All other members are stopped before the new cluster starts.
     assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: false });
     pod_of(&mut seen, 1).state = PodState::Leaving;
     assert!(waits(&seen).contains("the Pod of member 1 to terminate"));
@@ -373,7 +373,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     let Act { step: made, guards, .. } = act(&seen);
     assert_eq!(made, Step::CreatePod { serial: Serial(2), mode: Mode::Recover });
     assert_eq!(guards, [Guard::OnlyPod(Serial(2)), Guard::Status(7)]);
-    // It leads the new cluster alone; what the others have is kept, whatever `whenScaled` says.
+    // The survivor leads alone. The other disks are kept, regardless of `whenScaled`.
     seen.status.stage = Stage::Recovering { recovery, lost: CLUSTER, remade: true };
     seen.pods.insert(Serial(2), Pod { mode: Mode::Resume(None), ..pod(2) });
     let members = BTreeMap::from([(MemberId(900), voter(2))]);
@@ -388,7 +388,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     let Step::Note(status) = step(&seen) else { panic!("not noted") };
     let running = Stage::Running { cluster: ClusterId(9), operation: None };
     assert_eq!((status.stage, status.recovered), (running, Some(5)));
-    // What was asked for once is not done again.
+    // A recovery request is carried out only once.
     let later = with(settled(3), |seen| {
         silence(seen);
         (seen.wanted.recovery, seen.status.recovered) = (Some(recovery), Some(5));
@@ -398,7 +398,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     assert_eq!(reason(&unknown), Reason::NoSuchSurvivor);
 }
 
-/// A backup was put in again whenever the first Pod started. Only the mode `Found` ever does it.
+/// A backup was restored again whenever the first Pod started. Here only the `Found` mode restores.
 #[test]
 fn f22_only_the_first_stage_bootstraps() {
     let recovery = Recovery { request: 1, survivor: Serial(1) };
@@ -428,12 +428,12 @@ fn f25_a_held_rollout_delays_only_restarts() {
         seen.wanted.rollout = Rollout::Held("two clusters are before it".to_owned());
     });
     assert!(waits(&held).starts_with("two clusters are before it"));
-    // Everything else goes on.
+    // Other operations continue.
     let growing = with(held, |seen| seen.wanted.replicas = 5);
     assert_eq!(begins(&growing), Kind::Add { serial: Serial(4), instead_of: None });
 }
 
-/// A namespace could not be deleted, because members were to leave a cluster that had no majority any more.
+/// A namespace could not be deleted, because members had to leave a cluster that had lost its quorum.
 #[test]
 fn f26_deletion_needs_no_quorum() {
     let mut seen = with(settled(3), |seen| {
@@ -446,7 +446,7 @@ fn f26_deletion_needs_no_quorum() {
     }
 }
 
-/// Larger disks took a new StatefulSet; a smaller size deleted them.
+/// Growing disks required a new StatefulSet, and shrinking deleted them.
 #[test]
 fn f27_disks_grow_in_place() {
     let larger = with(settled(1), |seen| seen.wanted.disk_bytes = 16);
@@ -454,7 +454,7 @@ fn f27_disks_grow_in_place() {
     assert_eq!(plan(&with(settled(1), |seen| seen.wanted.disk_bytes = 4)), Plan::Settled);
 }
 
-/// Work that makes a member slow was done on all at once, or on the leader first.
+/// Disruptive work ran on all members at once, or on the leader first.
 #[test]
 fn f28_members_restart_one_at_a_time_with_the_leader_last() {
     let mut seen = with(settled(3), |seen| seen.wanted.template = 2);
@@ -464,7 +464,7 @@ fn f28_members_restart_one_at_a_time_with_the_leader_last() {
         pod_of(&mut seen, serial).template = 2;
     }
     assert_eq!(begins(&seen), Kind::Restart { serial: Serial(1), pod: stamp(1) });
-    // Not before the last one has run for a while.
+    // Wait until the previous member has run for a while.
     pod_of(&mut seen, 3).since_s = NOW_S - 4;
     assert!(waits(&seen).contains("all other members to be healthy"));
     pod_of(&mut seen, 3).since_s = NOW_S - 5;
@@ -472,7 +472,7 @@ fn f28_members_restart_one_at_a_time_with_the_leader_last() {
     assert!(matches!(plan(&with(seen, |seen| seen.wanted.life = Life::Paused)), Plan::Wait(_)));
 }
 
-/// A learner that was merely slow was replaced again and again, and each time began anew.
+/// A slow learner was repeatedly replaced, and started from scratch each time.
 #[test]
 fn f30_a_slow_learner_is_given_time() {
     let joining = |since_s, suspected_s| {
@@ -493,7 +493,7 @@ fn f30_a_slow_learner_is_given_time() {
     assert_eq!(begins(&silent), Kind::Add { serial: Serial(4), instead_of: Some(id(2)) });
     let another = with(silent.clone(), |seen| seen.status.suspected_s = Some(NOW_S - 3_599));
     assert!(waits(&another).contains("within the hour"));
-    // Where nobody runs on what a new one would be made of, the template is what is wrong.
+    // If no member runs with the current template, the template is suspected.
     let untried = with(silent, |seen| {
         seen.wanted.template = 2;
         pod_of(seen, 2).template = 2;
@@ -501,7 +501,6 @@ fn f30_a_slow_learner_is_given_time() {
     assert_eq!(reason(&untried), Reason::PodsDoNotStart);
 }
 
-/// Whoever is told a reason finds what to do.
 #[test]
 fn each_reason_has_its_runbook() {
     let docs = include_str!("../../docs/operator.md");

@@ -1,4 +1,4 @@
-//! What is made in Kubernetes, against files that are read in a review; and what must be true of it whatever is asked for.
+//! Compares generated Kubernetes objects with golden files, and checks their invariants.
 
 use std::{fs, path::Path};
 
@@ -26,7 +26,7 @@ fn without_tls() -> ConclaveCluster {
     cluster(&json!({ "version": "0.4.1", "tls": { "mode": "Disabled" } }))
 }
 
-/// With something in every field.
+/// Returns a cluster with every field set.
 fn full() -> ConclaveCluster {
     cluster(&json!({
         "version": "0.4.1",
@@ -98,7 +98,7 @@ fn starts() -> [(Start, Mode); 5] {
     ]
 }
 
-/// `UPDATE_GOLDENFILES=1` writes them anew. Selectors, names and ports cannot be changed under clusters that run.
+/// `UPDATE_GOLDENFILES=1` regenerates the files. Selectors, names and ports must not change for running clusters.
 fn golden(name: &str, object: &impl Serialize) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/{name}.json"));
     let text = serde_json::to_string_pretty(object).unwrap() + "\n";
@@ -126,7 +126,7 @@ fn manifests_match_golden_files() {
     golden("secret", &manifest::secret(&plain(), Names::of(&plain()).client_secret()));
 }
 
-/// A backup is put in by the Pod that may begin the cluster, and by no other one (F22).
+/// See failure mode F22.
 #[test]
 fn only_the_bootstrap_pod_restores_a_backup() {
     for (start, mode) in starts() {
@@ -146,7 +146,7 @@ fn a_pod_records_its_start_mode() {
     assert_eq!(manifest::mode_of(&Pod::default()), None);
 }
 
-/// Clients find no member that may begin a cluster, nor one that is being remade (F1).
+/// See failure mode F1.
 #[test]
 fn bootstrap_and_recovery_pods_get_no_client_traffic() {
     let selector = manifest::clients(&plain()).spec.unwrap().selector.unwrap();
@@ -157,7 +157,7 @@ fn bootstrap_and_recovery_pods_get_no_client_traffic() {
     }
 }
 
-/// What the profile `restricted` of Kubernetes' pod security standards demands, and a root file system that nobody writes to.
+/// Checks the `restricted` Pod Security Standard and a read-only root file system.
 #[test]
 fn pods_are_restricted() {
     for cluster in [plain(), full(), restoring()] {
@@ -181,7 +181,7 @@ fn pods_are_restricted() {
     }
 }
 
-/// Another operator makes the same of the same resource, so its upgrade restarts nobody (F25). The number is that of 0.1.
+/// The template hash is stable across operator versions, so an upgrade restarts no Pod (F25). The value is from 0.1.
 #[test]
 fn only_template_changes_make_a_pod_outdated() {
     assert_eq!(manifest::template(&plain()), 0x0af1_b047_2a1d_07eb);
@@ -193,7 +193,7 @@ fn only_template_changes_make_a_pod_outdated() {
     assert_ne!(manifest::template(&full()), manifest::template(&plain()));
 }
 
-/// They are changed in place, and what is not to be there any more has to be named for that.
+/// The resize patch must explicitly name removed resources.
 #[test]
 fn resource_changes_resize_pods_in_place() {
     let with = |resources: Value| cluster(&json!({ "version": "0.4.1", "pod": { "resources": resources } }));

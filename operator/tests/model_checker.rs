@@ -1,8 +1,8 @@
-//! Everything that can happen to small clusters, one after the other: no quorum is given away, no disk with data is deleted that
-//! nobody gave up, no second cluster begins, and when nothing goes wrong any more all becomes what was asked for.
+//! Model-checks small clusters. The operator must never break quorum, delete needed data or bootstrap a second cluster,
+//! and it must reach the desired state once faults stop.
 //!
-//! `cargo test -p conclave-operator model_checker -- --nocapture` says how many states were seen. A failure prints the
-//! shortest way to it, with the operator's reasons.
+//! `cargo test -p conclave-operator model_checker -- --nocapture` prints the number of states. A failure prints the
+//! shortest path to it, with the operator's reasons.
 
 use std::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::model::{
 const NO_FAULTS: Faults =
     Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, lost_statuses: 0, delays: 0, wipes: 0, losses: 0 };
 
-/// What is asked for, one after the other, and what is special about it.
+/// Returns the named scenarios.
 fn stories() -> Vec<(&'static str, Scenario)> {
     let new = |wishes, faults| Scenario { wishes, settled: false, faults };
     let settled = |wishes, faults| Scenario { wishes, settled: true, faults };
@@ -61,13 +61,13 @@ fn stories() -> Vec<(&'static str, Scenario)> {
     ]
 }
 
-/// Each story with these misfortunes besides its own.
+/// Checks each scenario with these additional faults.
 #[track_caller]
 fn all_hold(more: Faults) {
     for (name, mut scenario) in stories() {
         let began = Instant::now();
         let Faults { wipes, losses, .. } = scenario.faults;
-        // Who loses a majority has had enough.
+        // Scenarios that lose a majority get no extra crashes.
         let crashes = if losses > 1 { 0 } else { more.crashes };
         scenario.faults = Faults { wipes, losses, crashes, ..more };
         match explore(&scenario, None) {
@@ -120,7 +120,7 @@ fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
     }
 }
 
-/// Two rare things of different kinds, or two of one kind, with time that passes in between.
+/// Combines two faults of the same or different kinds, with time passing between them.
 #[test]
 #[ignore = "long: millions of states"]
 fn invariants_hold_with_pairs_of_faults() {
@@ -135,7 +135,7 @@ fn invariants_hold_with_pairs_of_faults() {
     pairs.into_iter().for_each(all_hold);
 }
 
-/// A checker that finds nothing has to show that it would.
+/// Validates the checker itself.
 #[test]
 fn known_defects_are_found() {
     let of = |name: &str, faults| {

@@ -1,4 +1,4 @@
-//! Objects as an API server shows them, and what the planner is told of them.
+//! Tests the conversion of API server objects into the planner's input.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub(crate) fn cluster(spec: &Value) -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(spec.clone()).unwrap())
 }
 
-/// As the API server completes it, with what `change` says on top.
+/// Adds the fields that the API server sets, then merges `change`.
 pub(crate) fn stored<T: Serialize + DeserializeOwned>(object: &T, change: &Value) -> T {
     let mut stored = serde_json::to_value(object).unwrap();
     let meta =
@@ -53,7 +53,7 @@ fn merge(into: &mut Value, from: &Value) {
     }
 }
 
-/// The status of a Pod whose server is in this state, and was in that one before.
+/// Returns a Pod status with the server container's current and previous state.
 pub(crate) fn container(phase: &str, state: &Value, last: &Value) -> Value {
     let server = json!({ "name": "conclave", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": state, "lastState": last });
     json!({ "status": { "phase": phase, "containerStatuses": [server] } })
@@ -86,7 +86,7 @@ fn pod_state_follows_container_status() {
     }
 }
 
-/// A seed whose backup cannot be put in has failed until that went well, also while it is tried again.
+/// The seed counts as failed until the restore succeeds, including during retries.
 #[test]
 fn a_failed_restore_marks_the_seed_as_failed() {
     let place = json!({ "restore": { "place": { "claim": "backups" } } });
@@ -190,7 +190,7 @@ fn progress_is_read_from_the_status() {
     assert_eq!((later.next_serial, later.stage), (Serial(3), Stage::Founding { seed: Serial(2) }));
 }
 
-/// A request for a recovery counts for an hour, for one cluster, and once.
+/// A recovery request is valid once, for one cluster and one hour.
 #[test]
 fn a_recovery_request_applies_once_and_expires() {
     let operation = |made: &str, survivor: &str, status: Value| -> ConclaveOperation {
@@ -208,7 +208,7 @@ fn a_recovery_request_applies_once_and_expires() {
     for (operation, recovery, phase) in [
         (operation(fresh, "orders-2", Value::Null), wanted, Phase::Pending),
         (operation(old, "orders-2", pending.clone()), None, Phase::Rejected),
-        // What has begun is carried on.
+        // A started recovery continues.
         (operation(old, "orders-2", json!({ "phase": "Running" })), wanted, Phase::Rejected),
         (operation(fresh, "orders-2", json!({ "phase": "Rejected" })), None, Phase::Pending),
         (operation(fresh, "books-2", pending.clone()), None, Phase::Rejected),
@@ -234,7 +234,7 @@ fn a_recovery_request_applies_once_and_expires() {
     }
 }
 
-/// Of a cluster with two Pods, made ten seconds apart.
+/// Returns an operation on a cluster with two Pods, created ten seconds apart.
 fn asked(task: &Value, made: &str, status: &Value) -> Objects {
     let cluster = stored(&cluster(&json!({ "version": "0.4.1" })), &json!({}));
     let pod = |serial, made: &str| {
@@ -257,7 +257,6 @@ fn asked(task: &Value, made: &str, status: &Value) -> Objects {
     }
 }
 
-/// Only what was accepted is done, and of that what is not done yet.
 #[test]
 fn only_accepted_unfinished_operations_are_pending() {
     let running = json!({ "phase": "Running", "revision": 7 });
@@ -272,7 +271,7 @@ fn only_accepted_unfinished_operations_are_pending() {
         (json!({ "restart": {} }), after, &json!({ "phase": "Succeeded" }), vec![]),
         (json!({ "moveLeader": { "to": "orders-2" } }), after, &running, vec![Request::Lead(Serial(2))]),
         (json!({ "replace": { "member": "orders-2" } }), after, &running, vec![Request::Replace(Serial(2))]),
-        // "Now" is when it began.
+        // The revision is fixed when the operation starts.
         (json!({ "compact": {} }), after, &running, vec![Request::Compact(7)]),
     ] {
         let objects = asked(&task, made, status);

@@ -1,4 +1,4 @@
-//! What people read in the status, from what was seen and planned.
+//! Tests the status that is derived from observations and plans.
 
 use conclave_operator::{
     certificates::Standing,
@@ -46,7 +46,7 @@ fn a_healthy_cluster_reports_ready() {
     assert_eq!(holds, expected);
 }
 
-/// Otherwise each look would be a write.
+/// Otherwise every reconciliation would write the status.
 #[test]
 fn unchanged_state_gives_an_identical_status() {
     let mut cluster = resource();
@@ -54,13 +54,13 @@ fn unchanged_state_gives_an_identical_status() {
     cluster.status = Some(first.clone());
     let later = Observed { now_s: 2_000_000, ..settled(3) };
     assert_eq!(report(&cluster, &later, &[], &Plan::Settled, None, &at(9)), first);
-    // The time is that of the change, and only of what has changed.
+    // Only changed conditions get a new transition time.
     let silent = report(&cluster, &with(settled(3), silence), &[], &Plan::Settled, None, &at(9));
     assert_eq!(condition(&silent, "Available").last_transition_time, at(9));
     assert_eq!(condition(&silent, "StorageReady").last_transition_time, at(5));
 }
 
-/// Alarms look at `Degraded`, and what was asked for is none.
+/// Alerts use `Degraded`, and requested hibernation must not trigger them.
 #[test]
 fn a_hibernating_cluster_is_not_degraded() {
     let silent = with(settled(3), silence);
@@ -120,7 +120,7 @@ fn pod_failures_are_reported_with_their_cause() {
     }
 }
 
-/// Why a cluster does not begin stands where people look first.
+/// The cause appears in the `Available` condition, which users check first.
 #[test]
 fn a_failed_restore_is_reported_as_bootstrap_failed() {
     let seen = with(settled(1), |seen| {

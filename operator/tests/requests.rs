@@ -1,4 +1,4 @@
-//! What people want done once, beside a recovery: when it is refused, which steps it takes, and when it is done.
+//! Tests the rejection, steps and completion of one-off operations other than recovery.
 
 use conclave_operator::plan::{
     Answer, Guard, Kind, Life, Listed, Observed, Plan, PodState, Request, Rollout, Serial, Step, answer, plan,
@@ -12,7 +12,7 @@ fn restart(serials: &[u32]) -> Request {
     Request::Restart(serials.iter().copied().map(Serial).collect())
 }
 
-/// Three members, and this was accepted.
+/// Returns three members with this request accepted.
 fn asked(request: Request) -> Observed {
     with(settled(3), |seen| seen.wanted.requests = vec![request])
 }
@@ -45,7 +45,7 @@ fn impossible_requests_are_rejected() {
     }
 }
 
-/// Nothing begins that would be forgotten by the time it could be done.
+/// A request does not start if it might expire before it can run.
 #[test]
 fn requests_wait_until_they_can_start() {
     let led = |change: fn(&mut Observed)| with(settled(3), change);
@@ -53,7 +53,7 @@ fn requests_wait_until_they_can_start() {
     for seen in [led(silence), led(|seen| seen.wanted.life = Life::Paused), needed] {
         for request in [restart(&[1]), restart(&[1, 2, 3])] {
             assert!(matches!(answer(&seen, &request, false), Answer::Waits(_)), "{seen:?}");
-            // What its own steps cost for a while is no reason against it.
+            // A running request is not blocked by its own temporary effects.
             assert_eq!(answer(&seen, &request, true), Answer::Runs);
         }
     }
@@ -65,10 +65,10 @@ fn leadership_moves_to_the_requested_member() {
     let mut seen = asked(request.clone());
     assert_eq!(answer(&seen, &request, false), Answer::Runs);
     assert_eq!(act(&seen).step, Step::MoveLeader { to: id(3) });
-    // By an old view it would be taken from whoever leads by now.
+    // Without this guard, a stale view could take leadership from a later leader.
     let guard = Guard::AskedToLead(Serial(3));
     assert!(act(&seen).guards.contains(&guard) && guard.holds(&seen) && !guard.holds(&settled(3)));
-    // The second one has its turn when the first one is told to be done.
+    // The second request starts once the first is reported as done.
     seen.wanted.requests.push(Request::Lead(Serial(2)));
     roster(&mut seen).leader = id(3);
     assert_eq!(answer(&seen, &request, true), Answer::Done);
@@ -80,13 +80,13 @@ fn leadership_moves_to_the_requested_member() {
 #[test]
 fn members_restart_one_at_a_time() {
     let mut seen = asked(restart(&[1, 2, 3]));
-    // It is asked for by a person, so it waits for no window.
+    // A manual request ignores the maintenance window.
     seen.wanted.rollout = Rollout::Held("the window opens at 22:00".to_owned());
     for (old, next) in [(&[1, 2, 3][..], 2), (&[1, 3], 3), (&[1], 1)] {
         seen.wanted.requests = vec![restart(old)];
         assert_eq!(begins(&seen), Kind::Restart { serial: Serial(next), pod: stamp(next) });
     }
-    // Not while another one is away.
+    // It waits while another member is down.
     member(&mut seen, 2).silent_since_s = Some(NOW_S);
     assert!(matches!(plan(&seen), Plan::Wait(_)));
     // The last Pod is new, and its member not yet back.
@@ -112,7 +112,7 @@ fn a_member_is_replaced() {
     let mut seen = asked(request.clone());
     seen.wanted.repair = false;
     assert_eq!(begins(&seen), Kind::Add { serial: Serial(4), instead_of: Some(id(2)) });
-    // Nobody is given up for a template on which nobody runs.
+    // No member is replaced using a template that none is running.
     let untried = with(seen.clone(), |seen| {
         (seen.wanted.template, seen.wanted.rollout) = (2, Rollout::Held("a person says so".to_owned()));
     });

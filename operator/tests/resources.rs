@@ -1,4 +1,4 @@
-//! What the API server refuses, rule by rule; and that what an operator noted can be read by every later one.
+//! Tests each validation rule, and that later operators can read recorded progress.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ fn cluster(name: &str, spec: &Value) -> ConclaveCluster {
     ConclaveCluster::new(name, serde_json::from_value(spec.clone()).unwrap())
 }
 
-/// What is said of a new resource, and of a change of it. None: it is let in.
+/// Returns the validation error for a new or updated resource, or `None` if it is valid.
 fn said(name: &str, now: &Value, before: Option<&Value>) -> Option<String> {
     let new = cluster(name, now);
     let result = match before {
@@ -106,7 +106,7 @@ fn cluster_updates_are_validated() {
     }
 }
 
-/// Whoever writes nothing but a version gets what `docs/operator.md` calls sane.
+/// A spec with only a version gets the documented defaults.
 #[test]
 fn omitted_fields_get_defaults() {
     let spec: ClusterSpec = serde_json::from_value(json!({ "version": "0.4.1" })).unwrap();
@@ -117,7 +117,7 @@ fn omitted_fields_get_defaults() {
     assert_eq!((spec.storage.size.0.as_str(), spec.repair.replace, spec.repair.silent_seconds), ("8Gi", true, 300));
 }
 
-/// An API server refuses a definition whose schema is not structural, and forgets fields that the schema does not name.
+/// The API server rejects a non-structural schema, and prunes fields that the schema omits.
 #[test]
 fn definitions_are_structural() {
     for definition in definitions() {
@@ -164,7 +164,7 @@ fn statuses() -> Vec<Status> {
     all
 }
 
-/// A line of the golden file is never changed: resources hold some.
+/// Never change a line of the golden file, because existing resources contain such records.
 #[test]
 fn progress_format_is_stable() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/progress.jsonl");
@@ -257,7 +257,7 @@ fn backups_are_immutable() {
     assert_said(changed.err().map(|errors| errors.to_string()).as_deref(), Some("immutable"), "a change");
 }
 
-/// The chart carries them as a file, for helm cannot ask the operator.
+/// The chart has its own copy, because Helm cannot get them from the operator.
 #[test]
 fn the_chart_definitions_are_current() {
     let today: Vec<String> =

@@ -1,6 +1,6 @@
-//! Entries of the raft log stay readable for ever: one encoded entry of each command is kept in `golden/`.
+//! Raft log entries must stay readable forever, so `golden/` has one encoded entry per command.
 //!
-//! A file here is never changed. What these bytes mean is fixed by every disk that holds some.
+//! Never change those files: existing disks contain the same encodings.
 
 use std::{fs, path::Path};
 
@@ -65,7 +65,7 @@ fn txn() -> pb::TxnRequest {
     }
 }
 
-/// Each command by its name; a match without a wildcard, so that a new command cannot be forgotten.
+/// Returns the command's name. The match is exhaustive, so that a new command cannot be forgotten.
 fn name(kind: &Kind) -> &'static str {
     match kind {
         Kind::Put(_) => "put",
@@ -106,7 +106,7 @@ fn name(kind: &Kind) -> &'static str {
     }
 }
 
-/// What is done with users and roles.
+/// Returns the user and role commands.
 fn auth() -> Vec<Kind> {
     let permission = Permission {
         perm_type: permission::Type::Readwrite.into(),
@@ -190,7 +190,7 @@ fn entry_encodings_are_stable() {
     }
 }
 
-/// Bytes as lines of 32, so that a change shows where it is.
+/// Formats 32 bytes per line, so that a diff locates the change.
 fn hex(entry: &Entry) -> String {
     let line = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>() + "\n";
     entry.encode_to_vec().chunks(32).map(line).collect()

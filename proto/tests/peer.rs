@@ -1,5 +1,5 @@
-//! What members say to each other stays readable for ever, since members of two versions run side by side during an
-//! upgrade: one encoded message of each kind is kept in `golden/peer/`. A file there is never changed.
+//! Peer messages must stay readable forever, because versions are mixed during an upgrade. `golden/peer/` has one
+//! encoded message of each kind. Never change those files.
 
 use std::{fs, path::Path};
 
@@ -81,7 +81,7 @@ fn messages() -> Messages {
     Messages { messages: vec![append, response, snapshot] }
 }
 
-/// What the kinds that raft does not know carry.
+/// Returns the messages that extend Raft.
 fn asides() -> Messages {
     let message =
         |kind: Kind, aside| Message { kind: kind.into(), to: 2, from: 1, term: 7, aside, ..Message::default() };
@@ -104,7 +104,7 @@ fn asides() -> Messages {
     Messages { messages }
 }
 
-/// Members ask so for sessions.
+/// Returns the lease requests for sessions.
 fn session_asks() -> Messages {
     let asks = vec![
         LeaseAsk { ticket: 3, lease: 7, renew: true, stream: 12, left_ms: 0 },
@@ -121,7 +121,7 @@ fn compared() -> Messages {
     Messages { messages: vec![Message { kind: Kind::CompareAnswer.into(), index: 9, aside, ..Message::default() }] }
 }
 
-/// What a leader and a member that puts an archive in say to each other.
+/// Returns the messages exchanged during a snapshot install.
 fn installing() -> Messages {
     let message = |kind: Kind, aside| Message { kind: kind.into(), aside: Some(aside), ..Message::default() };
     let messages = vec![
@@ -175,7 +175,7 @@ fn peer_message_encodings_are_stable() {
     }
 }
 
-/// Bytes as lines of 32, so that a change shows where it is.
+/// Formats 32 bytes per line, so that a diff locates the change.
 fn hex(bytes: &[u8]) -> String {
     let line = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>() + "\n";
     bytes.chunks(32).map(line).collect()

@@ -1,6 +1,6 @@
-//! Our descriptors say what etcd's say: every service, message, field and enum value, by name, number and type.
+//! Checks that every service, message, field and enum value matches etcd's in name, number and type.
 //!
-//! `golden/etcd-wire.txt` was printed by `tests/peers/descriptors` from etcd 3.7.1's own generated code:
+//! `golden/etcd-wire.txt` comes from etcd 3.7.1's generated code:
 //! `$(scripts/peers.sh)/descriptors > proto/tests/golden/etcd-wire.txt`.
 
 use std::collections::BTreeSet;

@@ -151,7 +151,7 @@ impl Cluster {
                 Err(e) => return Err(e),
             }
         }
-        Err(last.expect("three rounds, each returned or left its error"))
+        Err(last.expect("each failed attempt stored its error"))
     }
 
     /// Starts a cluster without proxies, for benchmarks.
@@ -254,7 +254,7 @@ impl Cluster {
     /// # Errors
     /// Fails if it is not running or cannot be reaped.
     pub fn kill(&mut self, n: usize) -> Result<()> {
-        self.members[n].server.take().context("it runs")?.kill()
+        self.members[n].server.take().context("the member is not running")?.kill()
     }
 
     /// The last lines that each running member logged, for the message of a failure.
@@ -280,7 +280,7 @@ impl Cluster {
             for (n, member) in self.members.iter().enumerate().filter(|(_, member)| member.server.is_some()) {
                 let status = Client::connect(&member.url()).await?.maintenance.status(pb::StatusRequest {}).await?;
                 let status = status.into_inner();
-                found.push((n, status.header.context("a header")?.member_id, status.leader));
+                found.push((n, status.header.context("missing header")?.member_id, status.leader));
             }
             let leader = found.first().context("one runs")?.2;
             ensure!(leader != 0 && found.iter().all(|(.., other)| *other == leader), "{found:?}");
@@ -343,7 +343,7 @@ pub async fn agree(urls: &[String]) -> Result<i64> {
 /// Returns the last error on timeout.
 pub async fn eventually<T>(what: &str, look: impl AsyncFn() -> Result<T>) -> Result<T> {
     let until = tokio::time::Instant::now() + PATIENCE;
-    let (mut looks, mut last) = (tokio::time::interval(LOOK), anyhow::anyhow!("no answer"));
+    let (mut looks, mut last) = (tokio::time::interval(LOOK), anyhow::anyhow!("no response"));
     loop {
         looks.tick().await;
         match tokio::time::timeout_at(until, look()).await {

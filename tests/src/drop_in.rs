@@ -174,7 +174,7 @@ pub fn ask(mut stream: impl Read + Write, request: &str) -> Result<(String, Stri
     stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("a head and a body")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     Ok((head.to_owned(), body.to_owned()))
 }
 

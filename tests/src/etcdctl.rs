@@ -135,7 +135,7 @@ impl Ctl {
     pub async fn with(server: &Server, bare: Bare) -> Result<Self> {
         let mut client = Client::connect(&server.url()).await?;
         let members = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
-        let header = members.header.context("a header")?;
+        let header = members.header.context("missing header")?;
         let mut names = vec![(server.client.to_string(), "CLIENT"), (server.peer.to_string(), "PEER")];
         for (id, name) in [(header.cluster_id, "CLUSTER"), (header.member_id, "MEMBER")] {
             names.push((id.to_string(), name));

@@ -135,7 +135,7 @@ impl Growing {
             for (n, member) in self.members.iter().enumerate().filter(|(_, member)| member.server.is_some()) {
                 let url = format!("http://{}", member.client);
                 let status = Client::connect(&url).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner();
-                found.push((n, status.header.context("a header")?.member_id, status.leader));
+                found.push((n, status.header.context("missing header")?.member_id, status.leader));
             }
             let leader = found.first().context("one runs")?.2;
             ensure!(leader != 0 && found.iter().all(|(.., other)| *other == leader), "{found:?}");
@@ -195,7 +195,7 @@ impl Growing {
             args.push("--learner");
         }
         // A change is rejected until the previous new member has been connected long enough.
-        let printed = eventually("a member that may be added", async || self.ctl(through, &args)).await?;
+        let printed = eventually("successful member add", async || self.ctl(through, &args)).await?;
         let initial = printed
             .lines()
             .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=\""))
@@ -261,7 +261,7 @@ impl Growing {
     /// # Errors
     /// Fails on timeout.
     pub async fn ended(&mut self, n: usize) -> Result<(ExitStatus, String)> {
-        let mut server = self.members[n].server.take().context("it runs")?;
+        let mut server = self.members[n].server.take().context("the member is not running")?;
         let until = Instant::now() + Duration::from_secs(60);
         let mut looks = tokio::time::interval(Duration::from_millis(100));
         while Instant::now() < until {

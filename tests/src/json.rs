@@ -67,7 +67,7 @@ impl<S: Read> Answer<S> {
     /// Fails on timeout or invalid JSON.
     pub fn line(&mut self) -> Result<Option<Value>> {
         let mut line = String::new();
-        let length = self.body.read_line(&mut line).context("a line")?;
+        let length = self.body.read_line(&mut line).context("command has no arguments")?;
         if length == 0 { Ok(None) } else { Ok(Some(serde_json::from_str(&line).with_context(|| line)?)) }
     }
 

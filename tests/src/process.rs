@@ -135,7 +135,7 @@ impl Server {
                 Err(e) => return Err(e),
             }
         }
-        Err(last.expect("three rounds, each returned or left its error"))
+        Err(last.expect("each failed attempt stored its error"))
     }
 
     fn start_once(kind: Kind, options: &Options) -> Result<Self> {

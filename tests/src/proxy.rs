@@ -61,7 +61,7 @@ impl Proxy {
         thread::spawn(move || {
             let mut seeds = ChaCha8Rng::seed_from_u64(seed);
             for from in listener.incoming().map_while(Result::ok) {
-                let to = *to.lock().expect("nobody panics with it");
+                let to = *to.lock().expect("the lock is not poisoned");
                 // Without a reachable target, close immediately, like an unused port.
                 let Some(to) = to.and_then(|to| TcpStream::connect(to).ok()) else { continue };
                 for (from, to) in [(&from, &to), (&to, &from)] {
@@ -81,7 +81,7 @@ impl Proxy {
 
     /// Sets the address to forward to.
     pub fn set_target(&self, target: SocketAddr) {
-        *self.target.lock().expect("nobody panics with it") = Some(target);
+        *self.target.lock().expect("the lock is not poisoned") = Some(target);
     }
 }
 

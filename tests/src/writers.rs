@@ -71,13 +71,13 @@ impl Writers {
     /// How many writes were acknowledged.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.acknowledged.lock().expect("nobody panics with it").values.len()
+        self.acknowledged.lock().expect("the lock is not poisoned").values.len()
     }
 
     /// Returns the longest time without an acknowledged write since the last call, including the current gap.
     #[must_use]
     pub fn gap(&self) -> Duration {
-        let mut acknowledged = self.acknowledged.lock().expect("nobody panics with it");
+        let mut acknowledged = self.acknowledged.lock().expect("the lock is not poisoned");
         let open = acknowledged.last.map_or(Duration::ZERO, |last| last.elapsed());
         std::mem::take(&mut acknowledged.gap).max(open)
     }
@@ -103,7 +103,7 @@ impl Writers {
     pub fn stop(self) -> Result<Acknowledged> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("a writer panicked")?;
-        Ok(std::mem::take(&mut *self.acknowledged.lock().expect("nobody panics with it")))
+        Ok(std::mem::take(&mut *self.acknowledged.lock().expect("the lock is not poisoned")))
     }
 }
 
@@ -132,8 +132,8 @@ impl Writer {
                 client.as_mut().expect("it was just made").kv.put(put).await?;
                 Ok::<_, anyhow::Error>(())
             };
-            let attempt = tokio::time::timeout(PATIENCE, attempt).await.unwrap_or_else(|_| bail!("no answer"));
-            let failed = acknowledged.lock().expect("nobody panics with it").note(attempt, key, value);
+            let attempt = tokio::time::timeout(PATIENCE, attempt).await.unwrap_or_else(|_| bail!("no response"));
+            let failed = acknowledged.lock().expect("the lock is not poisoned").note(attempt, key, value);
             if !failed {
                 number += 1;
                 if let Some(beat) = &mut beat {

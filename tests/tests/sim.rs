@@ -1,11 +1,11 @@
-//! A few seeds of the simulator in each `make test`; `make verify` runs many fresh ones, `make sim` any.
+//! Runs a few fixed simulator seeds. `make sim` runs others.
 
 use conclave_tests::sim::{Counts, Options, World};
 
-/// Simulated time of each seed before it is healed.
+/// Simulated time per seed before faults stop.
 const RUN_MS: u64 = 60_000;
 
-/// Seeds from the first on that are run twice.
+/// Number of seeds that run twice to check determinism.
 const TWICE: u64 = 8;
 
 fn run(seeds: u64, members: Option<usize>) -> Counts {
@@ -13,7 +13,7 @@ fn run(seeds: u64, members: Option<usize>) -> Counts {
     for seed in 1..=seeds {
         let (counts, trace) = World::new(seed, members, false).run(RUN_MS);
         if seed <= TWICE {
-            assert_eq!(World::new(seed, members, false).run(RUN_MS).1, trace, "seed {seed} has two traces");
+            assert_eq!(World::new(seed, members, false).run(RUN_MS).1, trace, "seed {seed} is not deterministic");
         }
         all.add(&counts);
     }
@@ -22,21 +22,21 @@ fn run(seeds: u64, members: Option<usize>) -> Counts {
 }
 
 #[test]
-fn saved_seeds_of_one_member_run_clean_and_alike() {
+fn single_member_seeds_pass_deterministically() {
     let all = run(24, Some(1));
-    assert_eq!(all.missing(true), Vec::<&str>::new(), "these seeds meet everything at least once");
+    assert_eq!(all.missing(true), Vec::<&str>::new(), "these seeds must cover every case");
 }
 
 #[test]
-fn saved_seeds_of_clusters_run_clean_and_alike() {
+fn cluster_seeds_pass_deterministically() {
     let all = run(52, None);
-    assert_eq!(all.missing(false), Vec::<&str>::new(), "these seeds meet everything at least once");
+    assert_eq!(all.missing(false), Vec::<&str>::new(), "these seeds must cover every case");
 }
 
-/// All members lose power in the middle of a batch; of what was not synced only the marks are there afterwards. A mark
-/// names what was synced before it, so nobody's log is shorter than its mark, and the cluster comes back as it was.
+/// All members lose power mid-batch, and of the unsynced data only the watermarks survive. A watermark covers only
+/// earlier syncs, so no log is shorter than its watermark.
 #[test]
-fn a_cluster_comes_back_when_all_lose_their_last_batch() {
+fn a_cluster_recovers_when_all_members_lose_their_last_batch() {
     let mut all = Counts::default();
     for seed in 1..=6 {
         let quiet = World::new(seed, Some(3), false).options().healed();
@@ -104,7 +104,7 @@ fn with_recipes(seeds: std::ops::Range<u64>) {
         println!("seed {seed}");
         let options = Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
         let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
-        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "two traces");
+        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "the run is not deterministic");
         all.add(&counts);
     }
     print!("{}", all.report());

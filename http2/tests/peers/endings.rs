@@ -10,7 +10,7 @@ fn post() -> Request<()> {
     Request::post("http://member/").body(()).unwrap()
 }
 
-/// A server that hands each body out, and answers what it is told.
+/// Starts a server that passes each request body to the test and sends the test's response.
 fn handing_out(socket: DuplexStream) -> mpsc::UnboundedReceiver<(Incoming, oneshot::Sender<String>)> {
     let (out, calls) = mpsc::unbounded_channel();
     server(socket, LIMITS, move |request| {
@@ -42,7 +42,7 @@ fn a_call_ends_with_its_stream_or_connection() {
     }
 }
 
-/// Each body is larger than both windows, and one that nobody reads stands beside them.
+/// Each body exceeds both windows, and another body stays unread throughout.
 #[test]
 fn flow_control_windows_reopen_however_a_body_ends() {
     run(async {
@@ -133,7 +133,7 @@ fn reading_pauses_until_the_peer_reads_responses() {
         let (mut hearing, mut saying) = tokio::io::split(near);
         let settings = [PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0].repeat(50_000)].concat();
         let saying = spawn_local(async move { saying.write_all(&settings).await });
-        // A hundred times the turns that it would take.
+        // A hundred times the polls that completion would need.
         for _ in 0..10_000 {
             tokio::task::yield_now().await;
         }

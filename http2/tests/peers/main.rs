@@ -1,4 +1,4 @@
-//! The server against what others have written: the crate `h2` as its client, and h2spec.
+//! Tests the server against independent implementations: the `h2` crate and h2spec.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod endings;
@@ -33,7 +33,7 @@ const LIMITS: Limits = Limits {
     keepalive_timeout: Duration::ZERO,
 };
 
-/// Whatever waits for ever fails.
+/// Runs a test with a timeout.
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new()
@@ -62,7 +62,7 @@ async fn echo(request: Request<Incoming>) -> Response<Incoming> {
     response
 }
 
-/// How long it is.
+/// Reads the body and returns its length.
 async fn drain(mut body: Incoming) -> Result<usize, Cancelled> {
     let mut length = 0;
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {

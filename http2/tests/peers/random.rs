@@ -5,7 +5,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// All of the static table that a request may have, and some that are not in it.
+/// All static-table names that a request may use, and some others.
 const NAMES: &str = "accept-charset accept-encoding accept-language accept-ranges accept access-control-allow-origin age allow \
     authorization cache-control content-disposition content-encoding content-language content-location content-range content-type \
     cookie date etag expect expires from host if-match if-modified-since if-none-match if-range if-unmodified-since last-modified \
@@ -21,7 +21,7 @@ fn field(random: &mut ChaCha8Rng) -> (HeaderName, HeaderValue) {
     (name, value)
 }
 
-/// Fields come again, so that the tables are used, and are too many for them, so that they are evicted.
+/// Repeats fields to exercise the dynamic table, and uses enough of them to cause evictions.
 fn request(random: &mut ChaCha8Rng, known: &[(HeaderName, HeaderValue)]) -> Request<()> {
     let [method, scheme, path] =
         [&["GET", "POST", "PUT"][..], &["http", "https"], &["/", "/index.html", "/KV/Put", "/KV/Range?a"]]

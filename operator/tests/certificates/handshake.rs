@@ -1,4 +1,4 @@
-//! Two ends of a connection in memory, each with the files of a Secret.
+//! An in-memory TLS handshake in which each side uses the files of a Secret.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ fn trusted(secret: &Secret) -> RootCertStore {
     roots
 }
 
-/// Whether both ends take each other, if the client wants to speak to this host.
+/// Checks that both sides accept each other when the client connects to `host`.
 pub(crate) fn greet(now_s: u64, client: &Secret, server: &Secret, host: &str) -> Result<(), Error> {
     let provider = Arc::new(ring::default_provider());
     let client = ClientConfig::builder_with_details(Arc::clone(&provider), Arc::new(Clock(now_s)))

@@ -1,4 +1,4 @@
-//! Certificates before a real verifier: whole handshakes, with what stands in the Secrets.
+//! Tests the certificates in the Secrets with complete handshakes and a real verifier.
 
 mod handshake;
 mod world;
@@ -44,7 +44,7 @@ fn member_certificates_cover_every_host_name() {
     }
 }
 
-/// Whoever speaks as a member can vote, and the server asks for this name.
+/// A peer certificate allows voting, and the server identifies one by this name.
 #[test]
 fn client_certificates_cannot_act_as_members() {
     let mut world = World::new(&json!({}));
@@ -53,7 +53,7 @@ fn client_certificates_cannot_act_as_members() {
     assert!(has_name(&world.secret("orders-members"), &name));
     assert!(!has_name(&world.secret("orders-client"), &name));
     world.greet(&world.secret("orders-client"), &world.secret("orders-client"), &name).unwrap_err();
-    // Another cluster has another authority.
+    // Another cluster has another CA.
     let mut other = World::new(&json!({}));
     other.settle();
     world.greet(&other.secret("orders-client"), &world.secret("orders-members"), &name).unwrap_err();
@@ -72,8 +72,8 @@ fn a_settled_cluster_causes_no_writes() {
     assert_eq!(world.secret("orders-authority"), authority);
 }
 
-/// Members load what they are given one after the other, at any time, and everybody speaks to everybody meanwhile. Nothing is kept
-/// between two calls, so an operator that is killed makes no difference.
+/// Members load new files one by one at arbitrary times. The operator keeps no state between calls, so its restarts
+/// make no difference.
 #[test]
 fn ca_rotation_preserves_connectivity() {
     let mut world = World::new(&json!({}));
@@ -99,13 +99,13 @@ fn ca_rotation_preserves_connectivity() {
     assert_eq!(world.progress(), Phase::Succeeded);
     let old = world.old_client.take().unwrap();
     world.greet(&old, &world.secret("orders-members"), "orders").unwrap_err();
-    // Once, however often anybody looks.
+    // Further reconciliations do not rotate again.
     assert_eq!(world.settle(), [""; 0]);
     world.objects.operations[0].status = Some(progress_of(&world.objects.operations[0], &world.objects, world.now_s));
     assert_eq!(world.settle(), [""; 0]);
 }
 
-/// As all clients have one, with a name that the cluster knows its rights by.
+/// The certificate's name determines the user's permissions.
 #[test]
 fn each_user_gets_its_own_certificate() {
     let mut world = World::new(&json!({}));
@@ -126,7 +126,7 @@ fn each_user_gets_its_own_certificate() {
     greets(&world);
 }
 
-/// Somebody deleted the Secret: its key is gone, and nobody but the operator notices.
+/// Deleting the Secret loses the CA key, which affects only the operator.
 #[test]
 fn a_lost_ca_is_replaced() {
     let mut world = World::new(&json!({}));

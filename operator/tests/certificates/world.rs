@@ -1,4 +1,4 @@
-//! An API server that holds Secrets, members that load them when they like, and clients.
+//! Models an API server with Secrets, members that load them at arbitrary times, and clients.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,11 @@ const NOW_S: u64 = 1_790_000_000;
 pub(crate) struct World {
     pub(crate) objects: Objects,
     pub(crate) now_s: u64,
-    /// What each member has loaded.
+    /// The Secret that each member has loaded.
     members: BTreeMap<Serial, Secret>,
-    /// Of a client that reads its files once.
+    /// The Secret of a client that never reloads its files.
     pub(crate) old_client: Option<Secret>,
-    /// Whether members know the operator all the time.
+    /// Whether members must trust the operator at every step.
     pub(crate) is_known: bool,
 }
 
@@ -76,7 +76,7 @@ impl World {
         next(&self.objects, "lab.example", self.now_s, loaded)
     }
 
-    /// Does what is to be done until nothing is, and says why it was.
+    /// Reconciles until nothing is left to do, and returns the reason for each step.
     pub(crate) fn settle(&mut self) -> Vec<&'static str> {
         let (mut whys, mut loaded) = (Vec::new(), None);
         loop {
@@ -104,7 +104,7 @@ impl World {
         }
     }
 
-    /// For a member that has not loaded what it was given, or for clients.
+    /// Lets a member load its new files, or waits for clients.
     fn wait(&mut self, what: &str) {
         let given = self.secret("orders-members");
         match self.members.values_mut().find(|has| has.data != given.data) {
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Everybody speaks to everybody.
+    /// Checks that all parties can connect to each other.
     pub(crate) fn check(&self) {
         let host = "orders-0.orders-peers.shop.svc";
         for (serial, member) in &self.members {
@@ -133,7 +133,7 @@ impl World {
                 .unwrap_or_else(|error| panic!("the operator to {serial}: {error}"));
             let client = self.secret("orders-client");
             self.greet(&client, member, "orders").unwrap_or_else(|error| panic!("a client to {serial}: {error}"));
-            // Until its authority is forgotten.
+            // The old client works until its CA is removed.
             let given = read(&self.secret("orders-members")).trusted;
             if let Some(old) = self.old_client.as_ref().filter(|old| read(old).trusted.is_subset(&given)) {
                 self.greet(old, member, "orders").unwrap_or_else(|error| panic!("an old client to {serial}: {error}"));
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    /// Whether both take each other now.
+    /// Checks that both sides accept each other at the current time.
     pub(crate) fn greet(&self, client: &Secret, server: &Secret, host: &str) -> Result<(), rustls::Error> {
         greet(self.now_s, client, server, host)
     }
@@ -154,7 +154,7 @@ impl World {
     }
 }
 
-/// As a member says it.
+/// Returns the Secret's contents as a member would report them.
 fn read(secret: &Secret) -> Loaded {
     let fingerprints = |name: &str| {
         let text = secret.data.as_ref().unwrap()[name].0.clone();

@@ -1,5 +1,5 @@
-//! What other operators got wrong, put back on purpose. The checker must find each; one that does not says little when it
-//! finds nothing. The numbers are those of `tests/failure_modes.rs`.
+//! Defects of other operators, injected to validate the checker, which must find each one. The numbers refer to
+//! `tests/failure_modes.rs`.
 
 use conclave_operator::plan::{
     Act, Cluster, DiskState, Guard, Mode, Observed, Plan, PodState, Retention, Serial, Stage, Step, plan,
@@ -7,25 +7,25 @@ use conclave_operator::plan::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
-    /// F1: the seed's Pod may begin a cluster as long as it lives.
+    /// F1: the seed's Pod stays in bootstrap mode.
     SeedForLife,
-    /// F3: where nobody answers there is no cluster.
+    /// F3: an unreachable cluster is treated as absent.
     SilenceIsAbsence,
     /// F4: all members start in the same way.
     SameModeForAll,
-    /// F6: as many members are wanted as are seen.
+    /// F6: the desired size follows the observed size.
     SizeAsSeen,
     /// F9: a member that lost its disk gets another one.
     DiskMadeAgain,
-    /// F10: the disks of those who leave are deleted, whatever was asked for.
+    /// F10: disks of removed members are deleted, regardless of the retention policy.
     DiskNotKept,
-    /// F12: what is deleted is known by its name only.
+    /// F12: deletions identify objects only by name.
     NoStamps,
-    /// F12: nobody asks whether the status is still the one that was read.
+    /// F12: the status version is not checked.
     OldStatus,
-    /// F7: nobody asks whether a quorum stays.
+    /// F7: quorum is not checked.
     NoQuorumAsked,
-    /// What was noted is given up at once when it does not go on.
+    /// A recorded operation is abandoned as soon as it stalls.
     GivesUpAtOnce,
     /// A terminal Pod is treated as one that the kubelet will restart.
     EndedPodsIgnored,
@@ -83,7 +83,7 @@ impl Defect {
         }
     }
 
-    /// The API server itself refuses to write a status over a newer one, whatever the operator forgets.
+    /// Returns whether the defect skips this guard. The API server still rejects a stale status write.
     pub(crate) fn forgets(self, guard: &Guard, step: &Step) -> bool {
         match self {
             Self::NoStamps => matches!(guard, Guard::Disk(..) | Guard::Pod(..)),
@@ -94,7 +94,7 @@ impl Defect {
     }
 }
 
-/// Pod, claim and disk of a member that has run are exchanged one after the other.
+/// Replaces the Pod, claim and disk of a started member in turn.
 fn make_disk_again(seen: &Observed) -> Option<(Step, Guard)> {
     let members = seen.roster()?.members.values().filter(|member| member.started);
     let has_disk = |serial: &Serial| seen.disks.get(serial).is_some_and(|disk| disk.state == DiskState::Sound);

@@ -1,13 +1,13 @@
-//! A small model of everything around the planner, in which all that can happen does.
+//! A small, exhaustively explored model of the planner's environment.
 //!
-//! [`world`] is the API server, the kubelets and the disks, [`raft`] the cluster that runs on them, with what the server makes
-//! sure of by itself. [`moves`] lists what can happen next and does it: the operator takes the step that the shipped planner
-//! names, time passes, things go wrong as often as the scenario allows. [`search`] walks through all of it, breadth first, so
-//! that what it finds has the shortest way there. [`defects`] breaks the planner or its guards on purpose.
+//! [`world`] models the API server, kubelets and disks, and [`raft`] models the cluster with the server's own checks.
+//! [`moves`] enumerates and applies transitions: steps of the real planner, passing time, and the faults that the
+//! scenario allows. [`search`] explores them breadth first, so that counterexamples are minimal. [`defects`]
+//! deliberately breaks the planner or its guards.
 //!
-//! An operator keeps nothing in memory, so its death between two writes is in every state already. What a death leaves
-//! behind is a call under way, which arrives at any time later or never, and what a slow watch leaves is an old view of
-//! everything; both are modelled. A call arrives before the planner's patience ends, or never.
+//! The operator keeps no state in memory, so every state already covers a crash between two writes. The model adds
+//! in-flight calls from a dead operator, and stale views from a slow watch. A call arrives before the planner's
+//! timeout, or never.
 
 pub(crate) mod defects;
 pub(crate) mod moves;

@@ -1,4 +1,4 @@
-//! What can happen next, and what comes of it.
+//! The model's transitions and their effects.
 
 use std::rc::Rc;
 
@@ -15,19 +15,19 @@ use super::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Move {
-    /// The operator looks at everything, and takes the step that the planner names.
+    /// The operator observes the world and takes the planner's step.
     Operate,
-    /// From now on there is an operator that hears nothing new of Kubernetes.
+    /// An operator stops receiving updates from Kubernetes.
     GoBlind,
-    /// It takes a step.
+    /// The operator with the stale view takes a step.
     OperateBlindly,
-    /// The same, but it dies while the call is under way, and another one takes over.
+    /// An operator dies with its call in flight, and another takes over.
     Die,
     /// The call of a dead operator arrives.
     Arrive,
-    /// More time than the planner's patience.
+    /// The planner's timeout passes.
     Wait,
-    /// The next change of what is asked for.
+    /// The desired state changes.
     Wish,
     Start(Serial),
     /// A Pod that was being deleted is gone.
@@ -44,7 +44,7 @@ pub(crate) enum Move {
     Lose(Serial),
 }
 
-/// What is asked for, one after the other, and what is broken on purpose.
+/// The sequence of desired states, and the injected defect.
 pub(crate) struct Rules {
     pub(crate) wishes: Vec<Wanted>,
     pub(crate) defect: Option<Defect>,
@@ -61,7 +61,7 @@ impl Rules {
 }
 
 impl World {
-    /// Everything that may happen without anything going wrong, the world before the operator.
+    /// Returns all fault-free moves, with the environment's before the operator's.
     pub(crate) fn progress(&self) -> Vec<Move> {
         let mut moves = Vec::new();
         if self.call.is_some() {
@@ -123,17 +123,17 @@ impl World {
         moves
     }
 
-    /// The world after it. None if nothing comes of it.
+    /// Returns the world after the move, or `None` if it has no effect.
     ///
     /// # Errors
-    /// What must never be.
+    /// Fails if an invariant is violated.
     pub(crate) fn after(&self, step: Move, rules: &Rules) -> Result<Option<Self>, String> {
         let mut next = self.clone();
         let happened = match step {
             Move::Operate => next.operate(&self.look(), rules, false)?,
             Move::Die => next.operate(&self.look(), rules, true)?,
             Move::GoBlind => next.go_blind(),
-            // The members are asked, whatever the watches do.
+            // Member status is queried directly, so it is never stale.
             Move::OperateBlindly => {
                 let old = self.old.as_deref().cloned().expect("somebody is blind");
                 next.operate(&Observed { cluster: self.look().cluster, ..old }, rules, false)?
@@ -166,7 +166,7 @@ impl World {
             return Ok(None);
         }
         next.settle()?;
-        // Nobody acts by a status that is not the last one, so who has an older one need not be followed.
+        // No operator acts on an outdated status, so such a view can be dropped.
         let useful = next.old.as_ref().is_some_and(|old| old.status.version == next.status.version);
         if !useful && rules.defect != Some(Defect::OldStatus) {
             next.old = None;
@@ -197,7 +197,7 @@ impl World {
         Ok(Some(()))
     }
 
-    /// Long after it was made: only what travels with it is still looked at.
+    /// Delivers a late call. Only the preconditions sent with it are checked.
     fn arrive(&mut self, call: &Call, rules: &Rules) -> Result<(), String> {
         let live = self.look();
         let holds =
@@ -205,7 +205,7 @@ impl World {
         if holds { self.take(call) } else { Ok(()) }
     }
 
-    /// The call takes effect, if whoever receives it accepts it.
+    /// Applies the call if its receiver accepts it.
     fn take(&mut self, call: &Call) -> Result<(), String> {
         let quorum = self.has_quorum();
         match &call.act.step {
@@ -260,7 +260,7 @@ impl World {
         self.wanted.life != Life::Running || !matches!(self.status.stage, Stage::Running { .. })
     }
 
-    /// Of voters who stay. A cluster of one has nobody to spare, whatever is done to it.
+    /// Counts the voters that are staying. A single-member cluster never has one to spare.
     fn has_quorum(&self) -> bool {
         let Some(raft) = &self.raft else { return false };
         let stays = |member: &Member| self.pods.get(&member.serial).is_some_and(|pod| pod.state == PodState::Running);
@@ -278,7 +278,7 @@ impl World {
         let (since_s, zone) = (LONG_AGO_S, String::new());
         let pod = Pod { stamp, mode, template, room, state, since_s, node_gone: false, zone };
         self.pods.insert(serial, pod);
-        // It is younger than whoever asked for it.
+        // The new Pod postdates the restart request, which therefore no longer applies to it.
         if self.wanted.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
             for request in &mut Rc::make_mut(&mut self.wanted).requests {
                 if let Request::Restart(old) = request {
@@ -340,7 +340,7 @@ impl World {
         self.excuse()
     }
 
-    /// Whoever runs there ends, and is started again.
+    /// Empties a disk and restarts the member that uses it.
     fn wipe(&mut self, serial: Serial) -> Option<()> {
         self.faults.wipes -= 1;
         self.forget(serial, Some(None));
@@ -367,8 +367,7 @@ impl World {
         }
     }
 
-    /// What was noted and who was silent is so for long; calls that were under way have come or never will, and watches have been
-    /// begun again.
+    /// Lets all timeouts pass. In-flight calls have arrived or are lost, and watches have restarted.
     fn wait(&mut self) -> Option<()> {
         self.faults.delays = self.faults.delays.saturating_sub(1);
         (self.call, self.old) = (None, None);
@@ -384,7 +383,7 @@ impl World {
 }
 
 impl Raft {
-    /// What the server makes of it, by its own rules.
+    /// Applies a membership step under the server's own rules.
     fn change(&mut self, step: &Step) {
         match step {
             Step::AddLearner { serial } if self.find(*serial).is_none() => {
@@ -416,7 +415,7 @@ impl Raft {
         self.members.get_mut(&id).expect("it may vote").voter = true;
     }
 
-    /// It asks who has ever started, not who is there now.
+    /// The server counts members that have ever started, not those that are currently running.
     fn others_have_started(&self, id: MemberId) -> bool {
         let Some(member) = self.members.get(&id) else { return false };
         let others = || self.voters().filter(|(other, _)| *other != id);

@@ -1,5 +1,4 @@
-//! The cluster: who belongs to it, who has the data, who leads. Clients write all the time, so whoever is away lacks something
-//! at once.
+//! Models membership, data and leadership. Clients write continuously, so a stopped member falls behind immediately.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ pub(crate) struct Raft {
     pub(crate) cluster: ClusterId,
     pub(crate) leader: Option<MemberId>,
     pub(crate) members: BTreeMap<MemberId, Member>,
-    /// Ids are never given twice.
+    /// IDs are never reused.
     pub(crate) next: u64,
 }
 
@@ -20,9 +19,9 @@ pub(crate) struct Member {
     pub(crate) voter: bool,
     /// A disk has its id.
     pub(crate) started: bool,
-    /// It runs, and so it is heard of.
+    /// The member is running and reachable.
     pub(crate) alive: bool,
-    /// It has been silent for longer than the planner's patience.
+    /// The member has been unreachable for longer than the planner's timeout.
     pub(crate) long_silent: bool,
     /// It has everything that was acknowledged.
     pub(crate) whole: bool,
@@ -46,7 +45,7 @@ impl Raft {
         self.voters().count() / 2 + 1
     }
 
-    /// The leader's answers to `CanStop` (`among` all voters) and `CanRemove` (`among` the others).
+    /// Returns the leader's response to `CanStop` if the member `stays`, and otherwise to `CanRemove`.
     pub(crate) fn can_miss(&self, id: MemberId, stays: bool) -> Result<(), String> {
         let Some(member) = self.members.get(&id).filter(|member| member.voter) else { return Ok(()) };
         let among = self.voters().count() - usize::from(!stays);
@@ -55,10 +54,10 @@ impl Raft {
         if enough { Ok(()) } else { Err(format!("{} is needed", member.serial)) }
     }
 
-    /// Elects, and lets clients write.
+    /// Elects a leader and lets clients write.
     ///
     /// # Errors
-    /// A majority is there, and nobody in it has what was acknowledged.
+    /// Fails if a majority runs but none of its members has the acknowledged writes.
     pub(crate) fn settle(&mut self) -> Result<(), String> {
         for member in self.members.values_mut() {
             member.long_silent &= !member.alive;

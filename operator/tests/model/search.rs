@@ -1,5 +1,4 @@
-//! Walks through all states that a scenario can come to, and asks of each whether all is well in the end if nothing goes wrong
-//! any more.
+//! Explores all reachable states of a scenario, and checks that each converges once faults stop.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -16,16 +15,16 @@ use super::{
     world::{Faults, World},
 };
 
-/// More than any scenario has; a planner that gives out serials without end is stopped by it.
+/// More states than any scenario has. This stops a planner that allocates serials forever.
 const MOST_STATES: usize = 3_000_000;
 
 /// More moves than it takes to begin a cluster of five and to change everything about it.
 const LONGEST_WAY: usize = 1_000;
 
 pub(crate) struct Scenario {
-    /// What is asked for, one after the other; the next wish comes at any time.
+    /// The sequence of desired states. The next one can arrive at any time.
     pub(crate) wishes: Vec<Wanted>,
-    /// Whether the first wish has come true before anything goes wrong.
+    /// Whether the first desired state is reached before faults start.
     pub(crate) settled: bool,
     pub(crate) faults: Faults,
 }
@@ -38,15 +37,15 @@ pub(crate) struct Tally {
 struct Search {
     rules: Rules,
     start: World,
-    /// How each state was first come to: from which one, and by what.
+    /// The predecessor and move that first reached each state.
     ways: Vec<(usize, Move)>,
     known: HashSet<u64>,
-    /// From here all is well in the end.
+    /// States known to converge.
     well: HashSet<u64>,
 }
 
 /// # Errors
-/// What must never be, with the shortest way there.
+/// Returns a violated invariant with the shortest path to it.
 pub(crate) fn explore(scenario: &Scenario, defect: Option<Defect>) -> Result<Tally, String> {
     let rules = Rules { wishes: scenario.wishes.clone(), defect };
     let (well, known, ways) = (HashSet::new(), HashSet::new(), Vec::new());
@@ -72,7 +71,7 @@ impl Search {
         let mut moves = 0;
         let mut open = VecDeque::from([(0, self.start.clone())]);
         self.known.insert(fingerprint(&self.start));
-        // The start is its own way.
+        // The initial state is its own predecessor.
         self.ways.push((0, Move::Operate));
         while let Some((place, world)) = open.pop_front() {
             self.ends_well(&world).map_err(|why| self.tell(place, None, &why))?;
@@ -90,7 +89,7 @@ impl Search {
         Ok(Tally { states: self.known.len(), moves })
     }
 
-    /// Nothing goes wrong any more, and everybody does what there is to do, the world before the operator: where does it end?
+    /// Runs without faults, preferring environment moves, and returns the final state.
     fn ends_well(&mut self, from: &World) -> Result<World, String> {
         let mut world = World { faults: Faults::default(), old: None, ..from.clone() };
         let mut way = Vec::new();
@@ -125,7 +124,7 @@ impl Search {
         Ok(world)
     }
 
-    /// The shortest way to what must never be, with the operator's reasons.
+    /// Formats the shortest path to a violation, with the operator's reasons.
     fn tell(&self, place: usize, last: Option<Move>, why: &str) -> String {
         let mut steps = last.into_iter().collect::<Vec<_>>();
         let mut at = place;
@@ -151,7 +150,7 @@ impl Search {
 }
 
 impl World {
-    /// Everything is as it was asked for; or a majority has lost its disks, and a person is told.
+    /// Checks that the desired state is reached, or that the loss of a majority's disks is reported.
     fn is_well(&self, rules: &Rules) -> Result<(), String> {
         let plan = rules.plan(&self.look());
         let raft = self.raft.as_ref();
@@ -185,7 +184,7 @@ impl World {
         let count = self.wanted.replicas as usize;
         let disks = self.disks.values().filter(|disk| !disk.kept).count();
         let rests = matches!(self.status.stage, Stage::Running { operation: None, .. });
-        // Whoever was to go is gone, and whoever was to lead leads, if it was not lost meanwhile.
+        // Requested replacements and leadership transfers are complete, unless the member was lost.
         let done = self.wanted.requests.iter().all(|request| match request {
             Request::Replace(serial) => raft.find(*serial).is_none(),
             Request::Restart(old) => old.is_empty(),

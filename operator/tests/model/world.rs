@@ -1,4 +1,4 @@
-//! What the API server holds, what is really on the disks, and how a Pod starts on one.
+//! Models the API server's objects, the actual disk contents and Pod startup.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -9,22 +9,22 @@ use conclave_operator::plan::{
 
 use super::raft::{Member, Raft};
 
-/// What happens happens now, or long ago.
+/// The model has only two times: now and long ago.
 pub(crate) const NOW_S: u64 = 1_000_000;
 pub(crate) const LONG_AGO_S: u64 = 0;
 
 /// Pods of this template never start: no such image.
 pub(crate) const NO_SUCH_IMAGE: u64 = 404;
 
-/// Resources that no Pod can be given in place.
+/// Resources that cannot be applied by an in-place resize.
 pub(crate) const NOT_IN_PLACE: u64 = 422;
 
-/// How often things may still go wrong.
+/// The remaining number of faults of each kind.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Faults {
-    /// Watches that stop telling an operator what happens.
+    /// Watches that stop delivering updates.
     pub(crate) old_views: u8,
-    /// Operators that die with a call under way.
+    /// Operators that die with a call in flight.
     pub(crate) late_calls: u8,
     /// Containers that crash.
     pub(crate) crashes: u8,
@@ -36,41 +36,41 @@ pub(crate) struct Faults {
     pub(crate) wipes: u8,
     /// Disks that are gone, with their node.
     pub(crate) losses: u8,
-    /// Times at which nothing goes on for longer than the planner's patience.
+    /// Stalls longer than the planner's timeout.
     pub(crate) delays: u8,
 }
 
-/// A call of an operator that is dead.
+/// An in-flight call from a dead operator.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Call {
     pub(crate) act: Act,
     pub(crate) template: u64,
     pub(crate) room: u64,
-    /// When it was made, people had asked for Pods to be stopped.
+    /// The user had requested that Pods be stopped when the call was made.
     pub(crate) asked_for: bool,
-    /// Something went wrong, or was asked for, that its operator could not know.
+    /// A fault or request occurred that the operator could not have known about.
     pub(crate) excused: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct World {
     pub(crate) wanted: Rc<Wanted>,
-    /// How many wishes are still to come.
+    /// The number of remaining changes to the desired state.
     pub(crate) wishes_left: usize,
     pub(crate) status: Status,
     pub(crate) disks: BTreeMap<Serial, Disk>,
     pub(crate) pods: BTreeMap<Serial, Pod>,
-    /// Whose data is on a disk; none if it is empty.
+    /// The member whose data each disk holds, or `None` if it is empty.
     pub(crate) data: BTreeMap<Serial, Option<MemberId>>,
     pub(crate) raft: Option<Raft>,
-    /// What an operator whose watches have stopped still sees of Kubernetes. There may be another one that sees everything.
+    /// The stale view of an operator whose watches have stopped. Another operator may have a current view.
     pub(crate) old: Option<Rc<Observed>>,
     pub(crate) call: Option<Call>,
     pub(crate) faults: Faults,
-    /// Of the Pods that may begin a cluster: what its ids are made of.
+    /// The token from which each bootstrap Pod derives its IDs.
     pub(crate) tokens: BTreeMap<Serial, u64>,
     pub(crate) next_token: u64,
-    /// Clients were let into this cluster.
+    /// The cluster that has served clients.
     pub(crate) served: Option<ClusterId>,
     /// With the defect of F1 the seed's Pod is like any other.
     pub(crate) seeds_serve: bool,
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// What an operator sees that looks at the API server itself, and asks the members.
+    /// Returns a current observation of the API server and the members.
     pub(crate) fn look(&self) -> Observed {
         let led = self.raft.as_ref().and_then(|raft| Some((raft, raft.leader?)));
         let cluster = led.map_or(Cluster::Silent { since_s: LONG_AGO_S }, |(raft, leader)| {
@@ -137,10 +137,10 @@ impl World {
         }
     }
 
-    /// All that follows at once from what has just happened.
+    /// Applies the immediate consequences of the last move.
     ///
     /// # Errors
-    /// What must never be.
+    /// Fails if an invariant is violated.
     pub(crate) fn settle(&mut self) -> Result<(), String> {
         let (disks, pods, data) = (&mut self.disks, &self.pods, &mut self.data);
         disks.retain(|serial, disk| disk.state != DiskState::Leaving || pods.contains_key(serial));
@@ -152,7 +152,7 @@ impl World {
                 member.alive = runs && self.data.get(&member.serial) == Some(&Some(*id));
             }
             raft.settle()?;
-            // What its operator could not know is over.
+            // Clear the call's excuse once the unforeseen fault is over.
             let runs =
                 |member: &Member| self.pods.get(&member.serial).is_some_and(|pod| pod.state == PodState::Running);
             let all_well = raft.voters().all(|(_, member)| member.alive && runs(member));
@@ -162,7 +162,7 @@ impl World {
         Ok(())
     }
 
-    /// Clients are let in where a cluster is known and leads, but not by a Pod that may begin one.
+    /// Serves clients if the cluster is known and has a leader, but not through a bootstrap Pod.
     fn serve(&mut self) -> Result<(), String> {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.leader.is_some()) else { return Ok(()) };
         let serves =
@@ -178,10 +178,10 @@ impl World {
         }
     }
 
-    /// A container starts. None if it cannot yet.
+    /// Starts a container. Returns `None` if it cannot start yet.
     ///
     /// # Errors
-    /// What must never be.
+    /// Fails if an invariant is violated.
     pub(crate) fn start(&mut self, serial: Serial) -> Result<Option<()>, String> {
         let Some(pod) = self.pods.get(&serial).filter(|pod| pod.state == PodState::Waiting) else { return Ok(None) };
         let Some(data) = self.data.get(&serial).copied().filter(|_| pod.template != NO_SUCH_IMAGE) else {
@@ -198,7 +198,7 @@ impl World {
             (Mode::Join, None) if !led => return Ok(None),
             (Mode::Join, None) => self.claim(serial, listed),
             (Mode::Resume(Some(expected)), Some(id)) if expected != id => PodState::Refused,
-            // Whoever is not a member any more is told so, and ends.
+            // A removed member is rejected and exits.
             (_, Some(id)) if listed == Some(id) => PodState::Running,
             _ => PodState::Refused,
         };
@@ -206,7 +206,7 @@ impl World {
         Ok(Some(()))
     }
 
-    /// Others who know a member under this id keep it out, if they are there.
+    /// Bootstraps a cluster, unless running peers already know this member ID.
     fn found(&mut self, serial: Serial) -> Result<PodState, String> {
         let cluster = ClusterId(self.tokens[&serial]);
         let others =
@@ -245,7 +245,7 @@ impl World {
         self.next_token - 1
     }
 
-    /// The first disk that comes under an id has it for ever.
+    /// The first disk to claim an ID keeps it permanently.
     fn claim(&mut self, serial: Serial, listed: Option<MemberId>) -> PodState {
         let raft = self.raft.as_mut().expect("it is led");
         let member = listed.and_then(|id| Some((id, raft.members.get_mut(&id).filter(|member| !member.started)?)));
@@ -255,7 +255,7 @@ impl World {
         PodState::Running
     }
 
-    /// Nothing happens to what is not there.
+    /// Does nothing if the Pod does not exist.
     pub(crate) fn change_pod(&mut self, serial: Serial, state: PodState) {
         let Some(stamp) = self.pods.get(&serial).map(|pod| self.next_version(serial, pod.stamp)) else { return };
         self.pods.entry(serial).and_modify(|pod| (pod.state, pod.stamp) = (state, stamp));
@@ -269,8 +269,7 @@ impl World {
         });
     }
 
-    /// Versions and uids only have to differ from those that anybody still knows. The smallest such number keeps states that
-    /// mean the same the same.
+    /// Returns the smallest version that differs from all remembered ones, so that equivalent states compare equal.
     fn next_version(&self, serial: Serial, old: Stamp) -> Stamp {
         let known = self.known_stamps(serial);
         let version =
@@ -318,7 +317,7 @@ impl World {
     }
 }
 
-/// It may run until it is gone.
+/// A terminating Pod may still be running.
 pub(crate) fn runs(pod: &Pod) -> bool {
     matches!(pod.state, PodState::Running | PodState::Leaving)
 }

@@ -1,4 +1,4 @@
-//! Clusters as the planner is shown them: one that is well, and what is changed about it.
+//! Planner inputs: a healthy cluster and helpers to modify it.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ pub(crate) fn voter(serial: u32) -> Listed {
     }
 }
 
-/// There is nothing yet.
+/// Returns the state before anything is created.
 pub(crate) fn nothing(replicas: u32) -> Observed {
     let wanted = Wanted {
         life: Life::Running,
@@ -98,7 +98,7 @@ pub(crate) fn led_by(leader: u32, members: BTreeMap<MemberId, Listed>) -> Roster
     Roster { cluster: CLUSTER, leader: id(leader), db_bytes: 1 << 30, revision: 1_000, compacted: 10, members }
 }
 
-/// The same with something changed.
+/// Returns `seen` with `change` applied.
 pub(crate) fn with(mut seen: Observed, change: impl FnOnce(&mut Observed)) -> Observed {
     change(&mut seen);
     seen
@@ -139,7 +139,7 @@ pub(crate) fn step(seen: &Observed) -> Step {
     act(seen).step
 }
 
-/// What is begun by a note.
+/// Returns the operation that the planner records as starting.
 #[track_caller]
 pub(crate) fn begins(seen: &Observed) -> Kind {
     match step(seen) {

@@ -8,7 +8,7 @@
 //!
 //! - The mapping is protobuf's, derived by `prost-reflect` from the wire types' descriptors ([`json`]).
 //! - A client certificate never identifies a user here (CVE-2018-16886). It is not forwarded and, as in etcd, one that
-//!   names a user is rejected while authentication is enabled (process test `gateway::a_certificate_is_nobody`).
+//!   names a user is rejected while authentication is enabled (process test `gateway::certificates_do_not_authenticate_gateway_calls`).
 //! - Only the headers `Authorization`, `Grpc-Timeout` and `Grpc-Metadata-*` are forwarded. Cookies are not, so a
 //!   cross-site request carries no credentials.
 //! - A JSON message may be at most twice the maximum message size, since base64 adds a third. Large requests are

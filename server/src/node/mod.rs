@@ -55,7 +55,7 @@
 //!   applied index passes the entry (assertion in `drive`, script `membership`). Changes run one at a time, and not
 //!   before the term's first commit (`changes`).
 //! - A member reveals a membership change only once its commit is durable (`drive::withheld`; process test
-//!   `who_is_left_knows_it_after_a_crash`).
+//!   `the_remaining_member_remembers_a_removal_after_a_crash`).
 //! - Each ID is permanently bound to one data directory. A new member claims it through the log before starting Raft
 //!   (`joining`).
 //! - Everything is bounded: in-flight proposals by count and bytes, waiting reads by slots, messages by their queue,

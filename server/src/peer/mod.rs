@@ -10,10 +10,10 @@
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate::admit`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with all initial members.* Raft starts in a new data directory only after each has replied
-//!   to a hello without reporting a different incarnation ([`Greetings`]; process test `a_wiped_folder_is_refused`).
+//!   to a hello without reporting a different incarnation ([`Greetings`]; process test `a_wiped_data_directory_is_rejected`).
 //!   See `docs/peer-protocol.md` for the argument.
 //! - *A removed member stays out*, even if it missed its removal. The reply to its hello notifies it, and it exits
-//!   (process test `a_removed_member_stays_out`).
+//!   (process test `a_removed_member_cannot_rejoin`).
 //! - *A lagging member can catch up from members that it does not know yet.* They advertise their addresses, and are
 //!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`).
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
@@ -21,7 +21,7 @@
 //! - *All resources are bounded*: connections by [`MAX_STRANGERS`] plus one per member and purpose, frames by
 //!   [`MAX_FRAME`], queues by the lanes of `node::Transport`, and idle time by [`Timing`].
 //! - *Other work cannot starve peer traffic.* It has its own thread and runtime, and TLS handshakes run on another
-//!   ([`door`]; process test `a_flood_of_handshakes_between_members`).
+//!   ([`door`]; process test `a_handshake_flood_does_not_disturb_replication`).
 //!
 //! # The path of a message
 //!

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - *Every connection is validated.* [`Server::accept`] returns a stream only after checking the chain, the names, the
-//!   CRL and, between members, the source address (`each_defect_of_a_certificate_on_each_listener` in the test crate,
+//!   CRL and, between members, the source address (`each_listener_validates_certificates_as_etcd_does` in the test crate,
 //!   against a real etcd).
 //! - *A partial update has no effect.* The old pair stays in use until a new certificate's key is present
 //!   (`live::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.

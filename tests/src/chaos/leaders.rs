@@ -45,7 +45,7 @@ impl Leaders {
     /// The member that led last.
     #[must_use]
     pub fn current(&self) -> Option<usize> {
-        self.found.lock().expect("nobody panics with it").current
+        self.found.lock().expect("the lock is not poisoned").current
     }
 
     /// Returns the number of terms with a leader.
@@ -53,7 +53,7 @@ impl Leaders {
     /// # Errors
     /// Fails if a term had two leaders.
     pub fn terms(&self) -> Result<usize, String> {
-        let found = self.found.lock().expect("nobody panics with it");
+        let found = self.found.lock().expect("the lock is not poisoned");
         found.violation.clone().map_or(Ok(found.terms.len()), Err)
     }
 }
@@ -85,7 +85,7 @@ async fn look(n: usize, url: String, found: Arc<Mutex<Found>>) {
         if let Some(term) = leads
             && before == leads
         {
-            note(&mut found.lock().expect("nobody panics with it"), term, own, n);
+            note(&mut found.lock().expect("the lock is not poisoned"), term, own, n);
         }
         before = leads;
     }

@@ -114,7 +114,7 @@ pub async fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     timeout(PATIENCE, async {
         let status =
             Client::connect(&cluster.members[to].url()).await?.maintenance.status(pb::StatusRequest {}).await?;
-        let target_id = status.into_inner().header.context("a header")?.member_id;
+        let target_id = status.into_inner().header.context("missing header")?.member_id;
         let mut leader = Client::connect(&cluster.members[from].url()).await?;
         leader.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await?;
         Ok(())

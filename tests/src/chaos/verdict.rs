@@ -80,7 +80,7 @@ pub async fn judge(
         eventually("a member that has caught up", async || {
             let mut client = Client::connect(&url).await?;
             let range = pb::RangeRequest { key: "last".into(), serializable: true, ..Default::default() };
-            let revision = client.kv.range(range).await?.into_inner().header.context("a header")?.revision;
+            let revision = client.kv.range(range).await?.into_inner().header.context("missing header")?.revision;
             ensure!(revision >= last, "{name} is at {revision}, not at {last}");
             Ok(())
         })

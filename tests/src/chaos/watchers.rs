@@ -147,7 +147,7 @@ async fn follow(
             // Leader loss only cancels watches that require a leader, and these do not.
             bail!("a watch was cancelled: {response:?}");
         }
-        let revision = response.header.context("a header")?.revision;
+        let revision = response.header.context("missing header")?.revision;
         for (n, event) in response.events.into_iter().enumerate() {
             let made = event.kv.as_ref().context("an event has a key-value")?.mod_revision;
             let (before, split) = (last(seen), n == 0);

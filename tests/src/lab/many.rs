@@ -109,7 +109,7 @@ impl StandIns {
             end(&mut player)?;
         }
         for pod in pods {
-            let uid = pod.uid().context("it has one")?;
+            let uid = pod.uid().context("no cluster settings")?;
             if !self.running.contains_key(&uid) {
                 let player = self.begin(&pod).await?;
                 self.running.insert(uid, player);

@@ -130,7 +130,7 @@ impl Subject {
         self.ask(request, task, None).await?;
         let phase = async || Some(self.operations.get(request).await.ok()?.status?.phase);
         self.until("to end an operation", bound, async |_| phase().await?.is_over().then_some(())).await?;
-        phase().await.context("it is there")
+        phase().await.context("not found")
     }
 
     /// Returns the in-cluster client URL.
@@ -158,7 +158,7 @@ impl Subject {
     /// # Errors
     /// Fails if there is no leader.
     pub async fn leader(&self) -> Result<String> {
-        self.look().await?.status.and_then(|status| status.leader).context("nobody leads")
+        self.look().await?.status.and_then(|status| status.leader).context("no leader")
     }
 
     /// Deletes a Pod without a grace period, as if its node lost power.

@@ -191,7 +191,8 @@ async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>>
     if endpoint.is_null() {
         endpoint = &spec["endpoints"][0];
         let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
-        let service = services.list(&ListParams::default().labels(&asked)).await?.items.pop().context("a service")?;
+        let service =
+            services.list(&ListParams::default().labels(&asked)).await?.items.pop().context("unknown service")?;
         labels["job"] = service.name_any().into();
         asked = selector(&serde_json::to_value(service.spec.context("it says whom it serves")?.selector)?);
     }

@@ -95,7 +95,7 @@ async fn large(client: &mut Option<Client>, url: &str, n: usize) -> Result<()> {
     let value: Bytes = (0..LARGE).map(|at| (at.wrapping_mul(2_654_435_761).wrapping_add(n) >> 7) as u8).collect();
     let answer = client.kv.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await?.into_inner();
     if n.is_multiple_of(COMPACT_EVERY) {
-        let revision = answer.header.context("a header")?.revision;
+        let revision = answer.header.context("missing header")?.revision;
         client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
     }
     Ok(())

@@ -144,7 +144,7 @@ impl World {
         let first = found.kvs.first().context("there are keys")?;
         let delete = pb::DeleteRangeRequest { key: "spare".into(), ..Default::default() };
         in_time("an answer to a delete", client.kv.delete_range(delete)).await??;
-        let revision = found.header.context("a header")?.revision;
+        let revision = found.header.context("missing header")?.revision;
         let compaction = pb::CompactionRequest { revision, physical: false };
         match in_time("an answer to a compaction", client.kv.compact(compaction)).await? {
             // This revision may already be compacted.
@@ -172,7 +172,7 @@ impl World {
         eventually("end of a member whose syncs fail", async || {
             for &n in which {
                 let mut members = members.borrow_mut();
-                if let Some(status) = members[n].server.as_mut().context("it was started")?.ended()? {
+                if let Some(status) = members[n].server.as_mut().context("the member was not started")?.ended()? {
                     return Ok((n, status));
                 }
             }
@@ -222,7 +222,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     }
     hold(SURVIVES).await;
     for &n in which {
-        let server = world.cluster.members[n].server.as_mut().context("it was started")?;
+        let server = world.cluster.members[n].server.as_mut().context("the member was not started")?;
         ensure!(server.ended()?.is_none(), "it stopped\n{}", server.log());
         world.serves(n).await.with_context(|| format!("member {n}, whose disk is full"))?;
     }
@@ -269,9 +269,9 @@ pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
             world.fill(2)?;
         }
     }
-    let stopped = world.cluster.members[2].server.as_mut().context("it was started")?.ended()?;
+    let stopped = world.cluster.members[2].server.as_mut().context("the member was not started")?.ended()?;
     if let Some(status) = stopped {
-        let log = world.cluster.members[2].server.as_ref().context("it was started")?.log();
+        let log = world.cluster.members[2].server.as_ref().context("the member was not started")?.log();
         ensure!(status.code().is_some_and(|code| EXITS.contains(&code)), "{status}\n{log}");
         ensure!(log.contains("The disk is full"), "it does not say why it stopped\n{log}");
         world.cluster.members[2].server = None;
@@ -301,7 +301,7 @@ pub async fn failing(folder: &Path, seed: u64, which: &[usize]) -> Result<usize>
     for _ in 0..which.len().min(2) {
         let (n, status) = world.one_ends(&left).await?;
         left.retain(|other| *other != n);
-        let log = world.cluster.members[n].server.as_ref().context("it was started")?.log();
+        let log = world.cluster.members[n].server.as_ref().context("the member was not started")?.log();
         ensure!(status.code().is_some_and(|code| EXITS.contains(&code)), "{status}\n{log}");
         ensure!(log.contains("\"cause\":\"disk-failed\""), "it does not say why\n{log}");
         world.cluster.members[n].server = None;

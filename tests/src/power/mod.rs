@@ -228,7 +228,7 @@ fn cut(shelf: &Shelf, cluster: &mut Cluster, disks: &mut [Disk], hit: &[usize]) 
         disks[n].write_markers()?;
     }
     for &n in hit {
-        cluster.members[n].server.as_ref().context("it runs")?.pause(true)?;
+        cluster.members[n].server.as_ref().context("the member is not running")?.pause(true)?;
     }
     if shelf.takes_moments() {
         for &n in hit {

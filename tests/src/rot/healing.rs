@@ -42,7 +42,7 @@ impl Ward {
 
     async fn stop(&mut self) -> Result<()> {
         let member = &mut self.cluster.members[PATIENT];
-        let mut server = member.server.take().context("it runs")?;
+        let mut server = member.server.take().context("the member is not running")?;
         let stopped = tokio::task::spawn_blocking(move || server.stop().map(|status| (status, server.log()))).await??;
         ensure!(stopped.0.success(), "it did not end well: {}", stopped.1);
         // Remove quarantined files, because a member repairs itself only three times.
@@ -71,7 +71,7 @@ impl Ward {
     }
 
     async fn supervise(&mut self, right: &[Vec<u8>]) -> Result<Fate> {
-        let log = self.cluster.members[PATIENT].options.log.clone().context("a log")?;
+        let log = self.cluster.members[PATIENT].options.log.clone().context("no log file")?;
         fs::write(&log, "")?;
         for start in 1..=STARTS {
             let options = self.cluster.members[PATIENT].options.clone();
@@ -83,7 +83,9 @@ impl Ward {
                     let has_healed = said.contains("has recovered") || said.contains("repaired a metadata file");
                     return Ok(if has_healed { Fate::Healed } else { Fate::Harmless });
                 }
-                Ok(()) => self.cluster.members[PATIENT].server.take().context("it ran")?.last_words()?,
+                Ok(()) => {
+                    self.cluster.members[PATIENT].server.take().context("the member was not started")?.last_words()?
+                }
             };
             ensure!(words.contains(NAMED) && !words.contains("panicked"), "an end without a cause: {words}");
             if start == STARTS {

@@ -54,7 +54,7 @@ impl Subject {
                 // End the manifest with a flush that the log truncation depends on.
                 fill_log(&growing.client(0).await?, &data).await?;
             }
-            let mut server = growing.members[0].server.take().context("it runs")?;
+            let mut server = growing.members[0].server.take().context("the member is not running")?;
             // Do not block this runtime: the member waits for it to close connections.
             ensure!(
                 tokio::task::spawn_blocking(move || server.stop()).await??.success(),
@@ -115,7 +115,7 @@ pub(super) async fn write(client: &mut Client, writes: usize, compacts: bool, rn
         let lease = if n % 7 == 0 { LEASE } else { 0 };
         let done = client.kv.put(pb::PutRequest { key, value, lease, ..Default::default() }).await?.into_inner();
         if compacts && n == writes / 2 {
-            let revision = done.header.context("a header")?.revision;
+            let revision = done.header.context("missing header")?.revision;
             client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
         }
     }
@@ -150,7 +150,7 @@ pub(super) async fn ask(url: &str, answers: &mut Vec<Vec<u8>>) -> Result<()> {
     let mut client = Client::connect(url).await?;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let now = client.kv.range(all.clone()).await?.into_inner();
-    let last = now.header.context("a header")?.revision;
+    let last = now.header.context("missing header")?.revision;
     answers.extend([last.encode_to_vec(), pb::RangeResponse { header: None, ..now }.encode_to_vec()]);
     let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();
     answers.push(pb::HashKvResponse { header: None, ..hash }.encode_to_vec());

@@ -160,7 +160,7 @@ impl World {
         }
         let members: Vec<_> = self.members().map(|machine| Self::place(machine.id)).collect();
         for place in members {
-            let view = self.machines[place].member.as_ref().expect("it runs").state().read_view();
+            let view = self.machines[place].member.as_ref().expect("the member is not running").state().read_view();
             let compacted = view.position.compacted;
             for revision in compacted.max(Revision::FIRST).0..=view.position.revision.0 {
                 let revision = Revision(revision);

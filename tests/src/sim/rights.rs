@@ -95,7 +95,7 @@ impl Rights {
                 let put = r.put.as_ref().expect("clients give one");
                 // Check the full prefix. Simulated keys end in a letter or digit, so this cannot overflow.
                 let mut behind = put.key.to_vec();
-                *behind.last_mut().expect("a key") += 1;
+                *behind.last_mut().expect("missing key") += 1;
                 one.range(&put.key, &behind.into(), Access::Write)?;
                 one.lease(put.lease)
             }

@@ -92,12 +92,12 @@ impl World {
 
     fn step_raft(&mut self, place: usize) {
         let (machine, now_us) = (&mut self.machines[place], self.schedule.now_us());
-        let node = &mut machine.member.as_mut().expect("it runs").node;
+        let node = &mut machine.member.as_mut().expect("the member is not running").node;
         let scarce = machine.place.scarce_until_us > now_us || machine.disk.is_full();
         node.set_space(Space { free: if scarce { 0 } else { DISK_BYTES }, total: DISK_BYTES, scarce });
         let (wait, snapshots) = (node.step_raft(), node.take_outgoing_snapshots());
         let due_us = if wait.is_zero() { now_us } else { machine.after_us(now_us, wait) };
-        let timer_us = &mut machine.member.as_mut().expect("it runs").timer_us;
+        let timer_us = &mut machine.member.as_mut().expect("the member is not running").timer_us;
         if timer_us.is_none_or(|at_us| due_us < at_us) {
             *timer_us = Some(due_us);
             self.schedule.at(due_us, Task::Tick { member: place, life: machine.life });
@@ -109,7 +109,8 @@ impl World {
 
     fn see_raft_step(&mut self, place: usize, RaftStep { standing, log_reset, logged, reads_confirmed }: RaftStep) {
         let machine = &mut self.machines[place];
-        let before = std::mem::replace(&mut machine.member.as_mut().expect("it runs").standing, standing);
+        let before =
+            std::mem::replace(&mut machine.member.as_mut().expect("the member is not running").standing, standing);
         let id = machine.id;
         self.counts.read_rounds += reads_confirmed as u64;
         if let Some(base) = log_reset {
@@ -136,7 +137,7 @@ impl World {
 
     fn step_apply(&mut self, place: usize) -> Result<(), Failure> {
         let machine = &mut self.machines[place];
-        let node = &mut machine.member.as_mut().expect("it runs").node;
+        let node = &mut machine.member.as_mut().expect("the member is not running").node;
         let was_installing = node.is_installing();
         let result = node.step_apply(self.rng.random_range(1..=node.queued().apply));
         let (id, is_installing) = (machine.id, node.is_installing());

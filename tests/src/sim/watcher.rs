@@ -120,7 +120,7 @@ impl Watcher {
     }
 
     fn told(&mut self, response: WatchResponse, inbox: &Inbox) -> Watch {
-        let revision = Revision(response.header.as_ref().expect("a header").revision);
+        let revision = Revision(response.header.as_ref().expect("missing header").revision);
         if response.canceled {
             assert_eq!(response.cancel_reason, "", "nothing but a compaction ends a watcher here");
             let compacted = Revision(response.compact_revision);

@@ -1,5 +1,5 @@
-//! Users, passwords and tokens, by the real `etcdctl`: what is granted through one member counts at every member, and what was
-//! shown to one is good at all.
+//! Tests users, passwords and tokens with the real `etcdctl`. Grants and tokens from one member are valid on all
+//! members.
 
 use std::{fs, path::Path, process::Command};
 
@@ -29,7 +29,7 @@ fn refused(ctl: &Bare, line: &str, why: &str) -> Result<()> {
     Ok(())
 }
 
-/// Root, and a user who may read and write what begins with `a`.
+/// Creates root and a user with read and write access to the prefix `a`.
 fn users(ctl: &Bare) -> Result<()> {
     run(ctl, &format!("user add root:{CANARY}"))?;
     run(ctl, "user grant-role root root")?;
@@ -48,12 +48,12 @@ async fn token(client: &mut Client, name: &str, password: &str) -> Result<String
 async fn get(client: &mut Client, key: &str, token: &str) -> Result<i64, Status> {
     let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
     let mut request = Request::new(range);
-    request.metadata_mut().insert("token", token.parse().map_err(|_| Status::internal("a token of letters"))?);
+    request.metadata_mut().insert("token", token.parse().map_err(|_| Status::internal("token is not ASCII"))?);
     Ok(client.kv.range(request).await?.into_inner().count)
 }
 
 #[tokio::test]
-async fn a_token_is_good_at_every_member() -> Result<()> {
+async fn a_token_is_valid_on_every_member() -> Result<()> {
     let cluster = Growing::found(Kind::Conclave, 3, &["--bcrypt-cost=4"]).await?;
     let leader = cluster.leader().await?;
     let ctls: Vec<_> = (0..3).map(|n| Bare::new(cluster.members[(leader + n) % 3].client)).collect();
@@ -62,12 +62,14 @@ async fn a_token_is_good_at_every_member() -> Result<()> {
     for member in &cluster.members {
         clients.push(Client::connect(&format!("http://{}", member.client)).await?);
     }
-    // What one member answered is known to all, at once and not a moment later.
+    // A change acknowledged by one member is immediately effective on all.
     for round in 0..20 {
         let (from, to) = (round % 3, (round + 1) % 3);
         let alice = token(&mut clients[from], "alice", "wonder").await?;
-        get(&mut clients[to], "a", &alice).await.with_context(|| format!("{alice} of {from} at {to}"))?;
-        let refusal = get(&mut clients[to], "b", &alice).await.expect_err("not hers");
+        get(&mut clients[to], "a", &alice)
+            .await
+            .with_context(|| format!("token {alice} from member {from}, used on member {to}"))?;
+        let refusal = get(&mut clients[to], "b", &alice).await.expect_err("alice has no access to this key");
         ensure!(refusal.message() == "etcdserver: permission denied", "{refusal:?}");
     }
     let root = format!("--user=root:{CANARY}");
@@ -77,21 +79,20 @@ async fn a_token_is_good_at_every_member() -> Result<()> {
         run(one, &format!("role grant-permission front write k{round} {root}"))?;
         run(next, &format!("put k{round} v --user=alice:wonder"))?;
     }
-    // A token ends with the password, and with a user of the same name it does not come back.
+    // Recreating a user does not revive its old tokens.
     let alice = token(&mut clients[0], "alice", "wonder").await?;
     run(&ctls[0], &format!("user delete alice {root}"))?;
     run(&ctls[0], &format!("user add alice:other {root}"))?;
     for client in &mut clients {
-        let refusal = get(client, "a", &alice).await.expect_err("it was another alice's");
+        let refusal = get(client, "a", &alice).await.expect_err("the token belongs to the deleted user");
         ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
     }
     Ok(())
 }
 
-/// Who may do what is part of the state: it is there after a crash, and in a cluster that was restored. Passwords and tokens
-/// are nowhere: not in the data folder, not in the log, not in what the member answers about itself.
+/// Permissions survive a crash and a restore. Passwords and tokens never appear in the data directory, log or metrics.
 #[tokio::test]
-async fn rights_outlive_crashes_and_secrets_are_nowhere() -> Result<()> {
+async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let log = folder.path().join("log");
     let options = Options {
@@ -117,19 +118,19 @@ async fn rights_outlive_crashes_and_secrets_are_nowhere() -> Result<()> {
     refused(&ctl, "get a", "user name is empty")?;
     refused(&ctl, "get b --user=alice:wonder", "permission denied")?;
     run(&ctl, "get a --user=alice:wonder")?;
-    // Nobody knows for how long it was not used.
+    // The token's idle time is unknown after a restart.
     let mut client = Client::connect(&server.url()).await?;
-    let refusal = get(&mut client, "a", &alice).await.expect_err("tokens do not outlive the member");
+    let refusal = get(&mut client, "a", &alice).await.expect_err("tokens must not survive a restart");
     ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
     drop(server);
 
-    let random = alice.split('.').next().context("a token has two halves")?;
+    let random = alice.split('.').next().context("malformed token")?;
     for secret in [CANARY, random] {
         ensure!(!metrics.contains(secret), "{secret} is in the metrics");
         let found = Command::new("grep").args(["-rlaF", secret]).arg(folder.path()).output()?;
         ensure!(found.stdout.is_empty(), "{secret} is in {}", String::from_utf8_lossy(&found.stdout));
     }
-    ensure!(fs::metadata(&log)?.len() > 0 && is_archive(&saved)?, "there was something to look into");
+    ensure!(fs::metadata(&log)?.len() > 0 && is_archive(&saved)?, "the log is empty or the snapshot is invalid");
     Ok(())
 }
 
@@ -146,27 +147,27 @@ fn http_get(server: &Server, path: &str) -> Result<String> {
     Ok(text)
 }
 
-/// A token that nobody uses ends, and each use gives it its time again.
+/// Each use of a token renews its TTL.
 #[tokio::test]
-async fn a_token_ends_when_nobody_uses_it() -> Result<()> {
+async fn an_unused_token_expires() -> Result<()> {
     let options = Options { flags: vec!["--auth-token-ttl=2".into(), "--bcrypt-cost=4".into()], ..Options::default() };
     let server = Server::start(Kind::Conclave, &options)?;
     users(&Bare::new(server.client))?;
     let mut client = Client::connect(&server.url()).await?;
     let (used, left) = (token(&mut client, "alice", "wonder").await?, token(&mut client, "alice", "wonder").await?);
     let began = std::time::Instant::now();
-    // Used without a pause, it outlives its time.
+    // A token in continuous use outlives its TTL.
     while began.elapsed().as_secs() < 4 {
         get(&mut client, "a", &used).await?;
     }
-    let refusal = get(&mut client, "a", &left).await.expect_err("nobody used it");
+    let refusal = get(&mut client, "a", &left).await.expect_err("the unused token must have expired");
     ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
     Ok(())
 }
 
-/// Whether etcd or Conclave signed it, both know it: members of one kind can take over from the other.
+/// etcd and Conclave accept each other's tokens, so one can replace the other.
 #[tokio::test]
-async fn signed_tokens_are_etcds() -> Result<()> {
+async fn jwt_tokens_are_interchangeable_with_etcd() -> Result<()> {
     let keys = root().join("tests/testkeys");
     let key = |name: &str| keys.join(name).display().to_string();
     for (method, name) in [
@@ -195,8 +196,8 @@ async fn signed_tokens_are_etcds() -> Result<()> {
         }
         for client in &mut clients {
             for (token, signer) in tokens.iter().zip(["etcd", "conclave"]) {
-                get(client, "a", token).await.with_context(|| format!("{method} of {signer}"))?;
-                let refusal = get(client, "b", token).await.expect_err("not hers");
+                get(client, "a", token).await.with_context(|| format!("{method} token signed by {signer}"))?;
+                let refusal = get(client, "b", token).await.expect_err("alice has no access to this key");
                 ensure!(refusal.message() == "etcdserver: permission denied", "{method}: {refusal:?}");
             }
         }
@@ -204,9 +205,9 @@ async fn signed_tokens_are_etcds() -> Result<()> {
     Ok(())
 }
 
-/// Who did what with which keys, from where, and what was refused; and nothing of what is in them.
+/// The log records the user, call, keys, address and result, but no values.
 #[tokio::test]
-async fn the_audit_log_tells_who_did_what() -> Result<()> {
+async fn the_audit_log_records_users_and_calls() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("logs/audit.log");
     let audit = [format!("--audit-log={}", path.display()), "--audit-log-calls=all".into()];
@@ -231,11 +232,11 @@ async fn the_audit_log_tells_who_did_what() -> Result<()> {
     client.kv.txn(txn).await?;
     let metrics = http_get(&server, "/metrics")?;
     ensure!(metrics.contains("conclave_audit_lines_missing_total{reason=\"rate\"} 0"), "{metrics}");
-    // What was sent to the log is in it when the member has ended.
+    // Shutdown flushes the audit log.
     ensure!(server.stop()?.success(), "{}", server.log());
 
     let text = fs::read_to_string(&path)?;
-    for secret in [CANARY, "wonder", "guessed", alice.split('.').next().context("a token has two halves")?] {
+    for secret in [CANARY, "wonder", "guessed", alice.split('.').next().context("malformed token")?] {
         ensure!(!text.contains(secret), "{secret} is in {text}");
     }
     let lines = text.lines().map(serde_json::from_str).collect::<Result<Vec<serde_json::Value>, _>>()?;

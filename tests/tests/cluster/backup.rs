@@ -1,5 +1,5 @@
-//! `conclavectl backup` against real members and real stores. In a folder always; in S3, GCS and Azure, whose servers take
-//! minutes to build once, with the long tests.
+//! Tests `conclavectl backup` with real members and stores. S3, GCS and Azure are long tests, because their servers
+//! take minutes to build.
 
 use std::{
     io::{BufRead, BufReader},
@@ -13,9 +13,9 @@ use conclave_tests::{
     stores::{Cloud, Store},
 };
 
-/// Keys of 1 MB, which an archive holds twice (as they are, and in the history): it has two parts and a bit.
+/// Number of 1 MB values. A snapshot holds each twice (current and history), which makes just over two upload parts.
 const LARGE: usize = 9;
-/// Enough that something can be torn in the middle.
+/// Enough values to interrupt an upload midway.
 const MANY: usize = 40;
 
 struct Setup {
@@ -25,7 +25,7 @@ struct Setup {
 }
 
 impl Setup {
-    /// Nothing: there is no such store here.
+    /// Returns `None` if the store is unavailable on this machine.
     fn new(cloud: Cloud, large: usize) -> Result<Option<Self>> {
         let Some(store) = Store::start(cloud)? else { return Ok(None) };
         if cloud == Cloud::Folder {
@@ -59,7 +59,7 @@ impl Setup {
         Ok(serde_json::from_str(&listed)?)
     }
 
-    /// (good, damaged, unfinished)
+    /// Returns the numbers of good, damaged and unfinished backups.
     fn counts(&self) -> Result<(usize, usize, usize)> {
         let listed = self.list()?;
         let count = |of: &str| listed[of].as_array().map(Vec::len).with_context(|| format!("no {of}: {listed}"));
@@ -72,14 +72,14 @@ fn ok(ended: Ended) -> Result<String> {
     Ok(ended.stdout)
 }
 
-/// A refusal: code 1, one line of what, and what to do.
+/// Checks for exit code 1, an error line and a hint.
 fn refused(ended: Ended, part: &str) -> Result<()> {
     let told = ended.stderr.starts_with("Error: ") && ended.stderr.contains("\nHint:  ") && ended.stderr.contains(part);
     ensure!(ended.status.code() == Some(1) && told, "expected {part:?}: {ended:?}");
     Ok(())
 }
 
-/// Taken, listed, read back, fetched, and thinned out.
+/// Creates, lists, verifies, fetches and prunes backups.
 fn life(cloud: Cloud) -> Result<()> {
     let Some(setup) = Setup::new(cloud, LARGE)? else { return Ok(()) };
     let (store, from) = (&setup.store, setup.from());
@@ -100,7 +100,7 @@ fn life(cloud: Cloud) -> Result<()> {
 
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("got");
-    let file = file.to_str().context("a path of letters")?;
+    let file = file.to_str().context("path is not UTF-8")?;
     ok(store.run(&["fetch", &from, file])?)?;
     let mut judge = Command::new(conclavectl()?);
     judge.args(["snapshot", "verify", file]);
@@ -111,7 +111,7 @@ fn life(cloud: Cloud) -> Result<()> {
     ensure!(ok(store.run(&["restore", &from, &data_dir])?)?.contains("Restored "));
     refused(store.run(&["restore", &from, &data_dir])?, "already contains a member")?;
     ensure!(ok(store.run(&["restore", &from, &data_dir, "--once"])?)?.contains("nothing was restored"));
-    ensure!(std::fs::read_dir(folder.path())?.count() == 2, "only the member's folder is new");
+    ensure!(std::fs::read_dir(folder.path())?.count() == 2, "only the data directory should be new");
 
     let dry = ok(store.run(&["prune", &from, "--keep-last=1", "--dry-run"])?)?;
     ensure!(dry.contains("would delete ") && dry.contains("the newest good one"), "{dry}");
@@ -123,7 +123,7 @@ fn life(cloud: Cloud) -> Result<()> {
     Ok(())
 }
 
-/// Who is not let in, and where there is no bucket, learns it at once, and what to do.
+/// Checks that denied access and a missing bucket fail immediately with a hint.
 fn refusals(cloud: Cloud) -> Result<()> {
     let Some(setup) = Setup::new(cloud, 0)? else { return Ok(()) };
     let store = &setup.store;
@@ -138,23 +138,23 @@ fn refusals(cloud: Cloud) -> Result<()> {
     }
     let nobody = store.run(&["create", &setup.to(), "--endpoints=127.0.0.1:1", "--command-timeout=500ms"])?;
     ensure!(nobody.status.code() == Some(5) && nobody.stderr.contains("--consistency=s"), "{nobody:?}");
-    ensure!(setup.counts()? == (0, 0, 0), "nothing is left of what was refused");
+    ensure!(setup.counts()? == (0, 0, 0), "a rejected backup left objects");
     Ok(())
 }
 
-/// conclavectl is killed, and told to stop, while parts are on their way; then the store is. Nothing of it is a backup, and
-/// the next one is.
+/// Kills or stops conclavectl, then the store, during an upload. None of these counts as a backup, and the next one
+/// succeeds.
 fn torn(cloud: Cloud) -> Result<()> {
     let Some(mut setup) = Setup::new(cloud, MANY)? else { return Ok(()) };
     for torn in ["kill", "stop", "store"] {
-        // A folder has no process, and Azurite writes down seconds later that there is a container.
+        // A directory has no process to kill, and Azurite persists a new container only after several seconds.
         if torn == "store" && matches!(cloud, Cloud::Folder | Cloud::Azure) {
             continue;
         }
         let before = setup.store.taken()?;
         let mut create = setup.store.command(&["create", &setup.to(), &setup.endpoint])?;
         let mut child = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        // Two parts of the ten are there.
+        // Wait for two of the ten parts.
         while setup.store.taken()? < before + (16 << 20) && child.try_wait()?.is_none() {
             std::thread::yield_now();
         }
@@ -166,7 +166,7 @@ fn torn(cloud: Cloud) -> Result<()> {
             _ => setup.store.kill()?,
         }
         let ended = wait_for_end(&mut child, std::time::Duration::from_secs(180))?;
-        ensure!(!ended.success(), "{torn}: it was to be torn in the middle");
+        ensure!(!ended.success(), "{torn}: the upload finished before it was interrupted");
         if torn == "stop" {
             ensure!(ended.code() == Some(5), "{ended}");
         }
@@ -182,46 +182,46 @@ fn torn(cloud: Cloud) -> Result<()> {
 }
 
 #[test]
-fn backups_in_a_folder_live() -> Result<()> {
+fn directory_backups_are_created_fetched_and_pruned() -> Result<()> {
     life(Cloud::Folder)
 }
 
 #[test]
-fn backups_in_a_folder_are_refused_with_a_hint() -> Result<()> {
+fn directory_backup_errors_include_a_hint() -> Result<()> {
     refusals(Cloud::Folder)
 }
 
 #[test]
-fn backups_in_a_folder_are_torn() -> Result<()> {
+fn interrupted_directory_backups_do_not_count() -> Result<()> {
     torn(Cloud::Folder)
 }
 
 #[test]
 #[ignore = "long: builds an S3 server once"]
-fn backups_in_s3() -> Result<()> {
+fn backups_in_s3_work_end_to_end() -> Result<()> {
     life(Cloud::S3)?;
     refusals(Cloud::S3)?;
     torn(Cloud::S3)
 }
 
 #[test]
-#[ignore = "long: builds a store with Google's dialect once"]
-fn backups_in_gcs() -> Result<()> {
+#[ignore = "long: builds a GCS emulator once"]
+fn backups_in_gcs_work_end_to_end() -> Result<()> {
     life(Cloud::Gcs)?;
     refusals(Cloud::Gcs)
 }
 
 #[test]
 #[ignore = "long: gets Azurite from npm once"]
-fn backups_in_azure() -> Result<()> {
+fn backups_in_azure_work_end_to_end() -> Result<()> {
     life(Cloud::Azure)?;
     refusals(Cloud::Azure)?;
     torn(Cloud::Azure)
 }
 
-/// The schedule: it backs up, thins out, writes down how it went, misses what it must miss, and ends as it is told.
+/// A schedule backs up, prunes, writes its status file, counts missed backups and stops on request.
 #[test]
-fn a_schedule_goes_on_until_it_is_stopped() -> Result<()> {
+fn a_schedule_runs_until_stopped() -> Result<()> {
     let Some(mut setup) = Setup::new(Cloud::Folder, 0)? else { return Ok(()) };
     let status = setup.store.objects().join("status.prom");
     let status_flag = format!("--status-file={}", status.display());
@@ -240,7 +240,7 @@ fn a_schedule_goes_on_until_it_is_stopped() -> Result<()> {
     let mut run = setup.store.command(&args)?.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(run.stdout.take().context("piped")?).lines();
     for _ in 0..3 {
-        let line = lines.next().context("it goes on")??;
+        let line = lines.next().context("the schedule ended early")??;
         ensure!(line.starts_with("Backup conclave-"), "{line}");
     }
     let text = std::fs::read_to_string(&status)?;
@@ -248,21 +248,24 @@ fn a_schedule_goes_on_until_it_is_stopped() -> Result<()> {
         text.contains("\nconclave_backup_missed 0\n") && text.contains("\nconclave_backup_last_success_revision 2\n"),
         "{text}"
     );
-    // The cluster goes: two are missed, and then it ends with 1, for a supervisor to see.
+    // Without the cluster, the schedule misses two backups and exits with 1, so that a supervisor notices.
     setup.server.kill()?;
     let ended = wait_for_end(&mut run, std::time::Duration::from_secs(180))?;
     ensure!(ended.code() == Some(1), "{ended}");
     ensure!(std::fs::read_to_string(&status)?.contains("\nconclave_backup_missed 2\n"));
     let (good, damaged, _) = setup.counts()?;
-    ensure!((1..=3).contains(&good) && damaged == 0, "{good} are left of --keep-last=2, and one that was just made");
-    // A schedule that never made one says so at once.
+    ensure!(
+        (1..=3).contains(&good) && damaged == 0,
+        "{good} backups remain; expected at most --keep-last=2 plus a new one"
+    );
+    // A schedule whose first backup fails exits immediately.
     let first = setup.store.run(&args)?;
     ensure!(first.status.code() == Some(1), "{first:?}");
-    // One that has nothing to do yet ends well.
+    // A schedule with no backup due stops cleanly.
     let later = ["run", &to, &setup.endpoint, "--every=24h"];
     let mut run = setup.store.command(&later)?.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let mut log = BufReader::new(run.stderr.take().context("piped")?).lines();
-    ensure!(log.next().context("it says what is there")??.contains("the newest backup in"));
+    ensure!(log.next().context("no log line about existing backups")??.contains("the newest backup in"));
     rustix::process::kill_process(rustix::process::Pid::from_child(&run), rustix::process::Signal::TERM)?;
     ensure!(wait_for_end(&mut run, std::time::Duration::from_secs(60))?.success());
     Ok(())

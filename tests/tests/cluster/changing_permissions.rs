@@ -1,7 +1,7 @@
-//! Users, roles and certificates change while watches, renewals and puts go on, behind the start line of kubeadm.
+//! Changes users, roles and certificates during watches, renewals and puts, using kubeadm's flags.
 //!
-//! etcd and Conclave go through the same changes. After each of them both must say the same to everybody who asks for
-//! something, and the same streams must stand; those that stand have missed nothing, and show nobody what he may not watch.
+//! After each change, etcd and Conclave must give the same responses and keep the same streams open. Open streams must
+//! miss no event and reveal no forbidden key.
 
 use std::{fs, time::Duration};
 
@@ -20,20 +20,18 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming, metadata::MetadataMap};
 
-/// Each may read and write what begins with its name, by a role of that name. The last one has no password: its certificate says
-/// who it is.
+/// Each user has a role of the same name with access to that prefix. The last one authenticates by certificate only.
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
 const LEASE: i64 = 77;
-/// Between two rounds of puts: a server has other things to do.
+/// Pause between rounds of puts, to avoid saturating the server.
 const PACE: Duration = Duration::from_millis(2);
-/// What etcd says to a write that a change of rights overtook, or that came before anybody had a name and is applied after
-/// `auth enable`; whoever asks again is let in.
+/// etcd's errors for a write that races with a permission change or with `auth enable`. A retry succeeds.
 const OVERTAKEN: [&str; 2] = ["etcdserver: revision of auth store is old", "etcdserver: user name is empty"];
 
-/// How a stream ends whose events are not those that were due.
+/// Marks a stream that delivered unexpected events.
 const WRONG: &str = "wrong";
 
-/// What an operator does by etcdctl, and what he types.
+/// etcdctl commands and their standard input.
 const CHANGES: [(&str, &str); 12] = [
     ("role grant-permission alice read elsewhere", ""),
     ("user grant-role alice bob", ""),
@@ -49,14 +47,14 @@ const CHANGES: [(&str, &str); 12] = [
     ("auth enable", ""),
 ];
 
-/// A stream as far as it was read: how many rounds it has shown, and how it ended if it did.
+/// A stream's progress: the rounds seen, and the reason if it has ended.
 #[derive(Clone, Debug, Default)]
 struct Seen {
     rounds: u64,
     end: Option<String>,
 }
 
-/// Somebody who watches his own keys.
+/// A user that watches its own keys.
 struct Person {
     name: &'static str,
     client: Client,
@@ -73,11 +71,11 @@ fn create(key: String) -> pb::WatchRequest {
 }
 
 impl Person {
-    /// Begins to watch, and is told that it does.
+    /// Starts the watch and waits until it is created.
     async fn begin(name: &'static str, client: Client, token: MetadataMap) -> Result<Self> {
         let (requests, mut responses) = client.watch_stream_with(token.clone());
         requests.send(create(format!("{name}/"))).await?;
-        let created = in_time("a watch", responses.message()).await??.context("an answer")?;
+        let created = in_time("watch creation", responses.message()).await??.context("no response")?;
         ensure!(created.created && !created.canceled, "{name}: {created:?}");
         let (sender, seen) = watch::channel(Seen::default());
         tokio::spawn(follow(name, responses, sender));
@@ -88,7 +86,7 @@ impl Person {
         Request::from_parts(self.token.clone(), Default::default(), message)
     }
 
-    /// What a get and a new watch of his keys are told now.
+    /// Returns the current results of a get and a new watch on the user's keys.
     async fn asks(&mut self) -> Result<String> {
         let key = format!("{}/", self.name);
         let get = pb::RangeRequest { key: format!("{key}round").into(), ..Default::default() };
@@ -98,7 +96,7 @@ impl Person {
         };
         let (requests, mut responses) = self.client.watch_stream_with(self.token.clone());
         requests.send(create(key)).await?;
-        let watch = match in_time("an answer to a watch", responses.message()).await? {
+        let watch = match in_time("watch response", responses.message()).await? {
             Ok(Some(answer)) if answer.canceled => answer.cancel_reason,
             Ok(Some(_)) => "watches".to_owned(),
             Ok(None) => "the end".to_owned(),
@@ -108,7 +106,7 @@ impl Person {
     }
 }
 
-/// Reads a stream to its end. A round that is missing or comes twice, or a key of somebody else, ends it.
+/// Reads a stream until it ends, skips or repeats a round, or delivers another user's key.
 async fn follow(name: &'static str, mut responses: WatchResponses, seen: watch::Sender<Seen>) {
     let mut rounds = 0;
     let end = loop {
@@ -123,8 +121,8 @@ async fn follow(name: &'static str, mut responses: WatchResponses, seen: watch::
         for kv in kvs {
             let next = (rounds + 1).to_string();
             if kv.key != own.as_bytes() || kv.value != next.as_bytes() {
-                let _ =
-                    seen.send(Seen { rounds, end: Some(format!("{WRONG}: not round {next} of {own}, but {kv:?}")) });
+                let _ = seen
+                    .send(Seen { rounds, end: Some(format!("{WRONG}: expected round {next} of {own}, got {kv:?}")) });
                 return;
             }
             rounds += 1;
@@ -136,7 +134,7 @@ async fn follow(name: &'static str, mut responses: WatchResponses, seen: watch::
     let _ = seen.send(Seen { rounds, end: Some(end) });
 }
 
-/// Puts everybody's key again and again, as root; each round is told when it is done.
+/// Repeatedly puts every user's key as root, and reports each completed round.
 async fn write(mut client: Client, rounds: watch::Sender<u64>) -> Result<()> {
     let mut pace = tokio::time::interval(PACE);
     for round in 1_u64.. {
@@ -155,7 +153,7 @@ async fn write(mut client: Client, rounds: watch::Sender<u64>) -> Result<()> {
     Ok(())
 }
 
-/// alice's lease, renewed on one stream for as long as that stands.
+/// alice's lease, renewed on a single stream while that stays open.
 struct Renewal {
     requests: mpsc::Sender<pb::LeaseKeepAliveRequest>,
     answers: Streaming<pb::LeaseKeepAliveResponse>,
@@ -168,8 +166,8 @@ impl Renewal {
         requests.send(pb::LeaseKeepAliveRequest { id: LEASE }).await?;
         let mut lease = person.client.lease.clone();
         let opening = lease.lease_keep_alive(person.request(ReceiverStream::new(queue)));
-        let mut answers = in_time("a renewal", opening).await??.into_inner();
-        let first = in_time("a renewal", answers.message()).await??.context("an answer")?;
+        let mut answers = in_time("lease renewal", opening).await??.into_inner();
+        let first = in_time("lease renewal", answers.message()).await??.context("no response")?;
         ensure!(first.ttl > 0, "{first:?}");
         Ok(Self { requests, answers, end: None })
     }
@@ -179,17 +177,17 @@ impl Renewal {
             return Ok(format!("renewals ended: {end}"));
         }
         let sent = self.requests.send(pb::LeaseKeepAliveRequest { id: LEASE }).await;
-        let answer: Result<_, Status> = in_time("a renewal", self.answers.message()).await?;
+        let answer: Result<_, Status> = in_time("lease renewal", self.answers.message()).await?;
         match answer {
             Ok(Some(renewed)) if sent.is_ok() => return Ok(format!("renewed: {}", renewed.ttl > 0)),
-            Ok(_) => self.end = Some("without a word".to_owned()),
+            Ok(_) => self.end = Some("without an error".to_owned()),
             Err(status) => self.end = Some(status.message().to_owned()),
         }
         Ok(format!("renewals end: {:?}", self.end))
     }
 }
 
-/// One server with everybody at it.
+/// One server with all its clients.
 struct Scene {
     node: Kubeadm,
     server: Started,
@@ -207,7 +205,7 @@ impl Scene {
         let mut node = Kubeadm::new(&program)?;
         let list = node.papers.file("revoked.crl");
         node.papers.authority.revoke(&list, &[])?;
-        // As an operator adds them to what kubeadm writes.
+        // Flags that an administrator adds to kubeadm's.
         node.args.extend([format!("--client-crl-file={}", list.display()), "--bcrypt-cost=4".to_owned()]);
         let mut server = program.start(&node.args, [])?;
         server.until("ready to serve client requests")?;
@@ -235,7 +233,7 @@ impl Scene {
         Ok(Self { node, server, _program: program, root, rounds, writer, people, renewal })
     }
 
-    /// Waits until everybody whose stream stands has seen a round that begins now; who does not, and why.
+    /// Waits until every open stream has seen a new round. Returns each stream's state.
     async fn standing(&mut self) -> Result<Vec<String>> {
         let now = *self.rounds.borrow() + 2;
         if in_time("rounds", self.rounds.wait_for(|round| *round >= now)).await?.is_err() {
@@ -252,7 +250,7 @@ impl Scene {
         Ok(answers)
     }
 
-    /// Runs etcdctl as root, while everything here goes on.
+    /// Runs etcdctl as root without blocking the other tasks.
     async fn operate(&self, line: &str, typed: &str) -> Result<Printed> {
         let (bare, typed) = (self.root.bare.clone(), typed.to_owned());
         let words =
@@ -261,7 +259,7 @@ impl Scene {
         tokio::task::spawn_blocking(run).await?
     }
 
-    /// One change, and what everybody finds after it.
+    /// Applies one change and returns the results that each client then gets.
     async fn change(&mut self, line: &str, typed: &str) -> Result<Vec<String>> {
         let printed = self.operate(line, typed).await?;
         ensure!(printed.success, "{line}: {printed:?}");
@@ -279,9 +277,9 @@ impl Scene {
         let shown = || Ok::<_, anyhow::Error>(pki::get(address, "/health", Some(&self.node.health))?.1);
         let before = shown()?;
         papers.authority.issue("server", &Wish::default())?;
-        ensure!(shown()? != before, "the new certificate counts at once");
+        ensure!(shown()? != before, "the new certificate was not loaded");
         papers.authority.revoke(&papers.file("revoked.crl"), &[&papers.good])?;
-        ensure!(pki::get(address, "/health", Some(&papers.good)).is_err(), "a revoked certificate opens nothing");
+        ensure!(pki::get(address, "/health", Some(&papers.good)).is_err(), "a revoked certificate was accepted");
         self.standing().await
     }
 }
@@ -298,7 +296,7 @@ fn prepare(root: &Ctl) -> Result<()> {
 }
 
 #[tokio::test]
-async fn what_stands_goes_on_and_what_is_lost_is_lost() -> Result<()> {
+async fn permission_changes_affect_requests_and_streams_as_in_etcd() -> Result<()> {
     let mut scenes = [Scene::begin(Kind::Etcd).await?, Scene::begin(Kind::Conclave).await?];
     for (line, typed) in CHANGES {
         let etcd = scenes[0].change(line, typed).await.with_context(|| format!("etcd: {line}"))?;
@@ -313,7 +311,7 @@ async fn what_stands_goes_on_and_what_is_lost_is_lost() -> Result<()> {
     let [_, Scene { mut server, node, .. }] = scenes;
     let log = tokio::task::spawn_blocking(move || server.stop().map(|_| server.log())).await??;
     let key = fs::read_to_string(node.papers.file("server.key"))?;
-    let key = key.lines().nth(1).context("a key in lines")?;
+    let key = key.lines().nth(1).context("the key file has no second line")?;
     for secret in ["secret-of", key] {
         assert!(!log.contains(secret), "{secret} is in the log");
     }

@@ -1,4 +1,4 @@
-//! Members of a new cluster that find each other in another cluster, to which only TLS leads.
+//! Tests bootstrap through a discovery cluster that requires TLS.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use conclave_tests::{
 const READY: &str = "ready to serve client requests";
 
 #[test]
-fn in_a_registry_with_tls() -> Result<()> {
+fn members_discover_each_other_over_tls() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let stranger = Authority::new(folder.path(), "stranger", (-1, 30))?;
@@ -22,7 +22,7 @@ fn in_a_registry_with_tls() -> Result<()> {
     let pair = [format!("--discovery-cert={certificate}"), format!("--discovery-key={key}")];
     let trusting = |one: &Authority| format!("--discovery-cacert={}", one.file.display());
     let good = trusting(&authority);
-    // What says that it is TLS, what the member must show and trust, and the line by which it is seen how that went.
+    // Each case has the endpoint scheme, the TLS flags and the expected log line.
     let cases: [(&str, &str, &str); 5] = [
         ("", &good, READY),
         ("https://", &good, READY),
@@ -64,9 +64,9 @@ fn in_a_registry_with_tls() -> Result<()> {
     Ok(())
 }
 
-/// What cannot be read stops the start, and is named with its flag.
+/// The error names the flag.
 #[test]
-fn files_that_cannot_be_read() -> Result<()> {
+fn unreadable_tls_files_stop_the_start() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let empty = folder.path().join("empty");
     fs::write(&empty, "")?;
@@ -75,6 +75,6 @@ fn files_that_cannot_be_read() -> Result<()> {
     let data = format!("--data-dir={}", program.at("data").display());
     let args = [data, "--discovery-token=t".to_owned(), "--discovery-endpoints=localhost:1".to_owned(), cacert];
     program.start(&args, [])?.until("the file has no certificate in PEM form")?;
-    ensure!(!program.at("data").exists(), "a folder was made");
+    ensure!(!program.at("data").exists(), "a data directory was created");
     Ok(())
 }

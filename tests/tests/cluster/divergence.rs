@@ -17,7 +17,7 @@ async fn tampered(flags: &[&str]) -> Result<Growing> {
     // After a compaction the hash covers the current value instead of its history.
     cluster.ctl(1, &["compaction", "3"])?;
     agree(&cluster.urls()).await?;
-    let mut server = cluster.members[1].server.take().context("it runs")?;
+    let mut server = cluster.members[1].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || server.stop()).await??;
     tamper(&cluster.members[1].data_dir, b"k")?;
     Ok(cluster)

@@ -1,4 +1,4 @@
-//! Leadership that moves between real members, and what clients are told while nobody leads.
+//! Tests leadership transfer between real members, and client errors without a leader.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use conclave_tests::{
 use tonic::{Code, Request, Status};
 
 const WRITERS: usize = 16;
-/// How long a handed-over leadership and an end may take (reliability.md, 3 j), thrice for a busy machine.
+/// Limits for a leadership transfer and for shutdown, tripled for a busy machine.
 const NEW_LEADER: Duration = Duration::from_millis(3 * 500);
 const END: Duration = Duration::from_millis(3 * 1_500);
 
@@ -26,7 +26,7 @@ async fn status(cluster: &Cluster, n: usize) -> Result<pb::StatusResponse> {
 }
 
 async fn id(cluster: &Cluster, n: usize) -> Result<u64> {
-    Ok(status(cluster, n).await?.header.context("a header")?.member_id)
+    Ok(status(cluster, n).await?.header.context("missing header")?.member_id)
 }
 
 fn told<T>(answer: Result<T, Status>) -> (Code, String) {
@@ -73,7 +73,7 @@ async fn moves(kind: Kind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn leadership_moves_where_it_is_told() -> Result<()> {
+async fn leadership_moves_to_the_requested_member() -> Result<()> {
     moves(Kind::Conclave).await?;
     if peers().is_err() {
         skip("no etcd");
@@ -83,7 +83,7 @@ async fn leadership_moves_where_it_is_told() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_stopped_lets_another_one_lead() -> Result<()> {
+async fn a_stopping_leader_transfers_leadership() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 22)?;
     let mut longest = (Duration::ZERO, Duration::ZERO);
     for _ in 0..3 {
@@ -92,10 +92,10 @@ async fn a_leader_that_is_stopped_lets_another_one_lead() -> Result<()> {
         let writers = Writers::start(others.collect(), WRITERS, "w");
         writers.more(200).await?;
         let term = status(&cluster, leader).await?.raft_term;
-        let mut server = cluster.members[leader].server.take().context("it runs")?;
+        let mut server = cluster.members[leader].server.take().context("the member is not running")?;
         let began = Instant::now();
         let stopping = std::thread::spawn(move || server.stop());
-        eventually("a leader of the next term", async || {
+        eventually("leader in the next term", async || {
             let status = status(&cluster, (leader + 1) % 3).await?;
             ensure!(status.raft_term > term && status.leader != 0, "{status:?}");
             Ok(())
@@ -105,12 +105,12 @@ async fn a_leader_that_is_stopped_lets_another_one_lead() -> Result<()> {
         let ended = stopping.join().expect("stopping does not panic")?;
         assert!(ended.success(), "{ended}");
         let end = began.elapsed();
-        assert!(elected < NEW_LEADER && end < END, "a new leader after {elected:?}, the end after {end:?}");
-        assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "one election, and no other");
+        assert!(elected < NEW_LEADER && end < END, "new leader after {elected:?}, exit after {end:?}");
+        assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");
         longest = (longest.0.max(elected), longest.1.max(end));
         writers.more(200).await?;
         let acknowledged = writers.stop()?;
-        println!("new leader after {elected:?}, end after {end:?}, longest gap {:?}", acknowledged.longest_gap);
+        println!("new leader after {elected:?}, exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);
         cluster.start_members(&[leader])?;
         cluster.agree().await?;
         acknowledged.check(&cluster.members[leader].url(), "w/").await?;
@@ -118,7 +118,7 @@ async fn a_leader_that_is_stopped_lets_another_one_lead() -> Result<()> {
     Ok(())
 }
 
-/// A lease that is renewed through a follower outlives its leader; one that is not renewed runs out.
+/// A lease renewed through a follower survives the leader; an unrenewed one expires.
 #[tokio::test]
 async fn leases_outlive_leaders() -> Result<()> {
     const TTL: i64 = 3;
@@ -145,7 +145,7 @@ async fn leases_outlive_leaders() -> Result<()> {
         Ok(client.kv.range(get).await?.into_inner().count == 1)
     };
     let mut gone = None;
-    // What a client does while its lease lives.
+    // Renew periodically, as a client would.
     let mut renewals = tokio::time::interval(Duration::from_millis(200));
     while began.elapsed() < Duration::from_secs(3 * TTL as u64 + 4) {
         assert_eq!(at.keep_alive(7).await?.ttl, TTL, "{:?}", began.elapsed());
@@ -154,13 +154,13 @@ async fn leases_outlive_leaders() -> Result<()> {
         }
         renewals.tick().await;
     }
-    let gone = gone.context("the lease that nobody renewed ran out")?;
+    let gone = gone.context("the unrenewed lease did not expire")?;
     assert!(gone > Duration::from_secs(TTL as u64 - 1), "{gone:?}");
     assert!(exists(&mut at, "leased-7").await?);
     Ok(())
 }
 
-/// What a client is told by a member that is left alone.
+/// Returns the responses of a member that has lost its quorum.
 async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
     let mut cluster = Cluster::start(kind, 3, 24)?;
     let leader = cluster.leader().await?;
@@ -168,7 +168,7 @@ async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
     client(&cluster, alone).await?.kv.put(put("a")).await?;
     cluster.kill(leader)?;
     cluster.kill((leader + 2) % 3)?;
-    eventually("the news that nobody leads", async || {
+    eventually("report of a lost leader", async || {
         ensure!(status(&cluster, alone).await?.leader == 0);
         Ok(())
     })
@@ -189,7 +189,7 @@ async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
     );
     add("a write", told(write));
     add("a read", told(read));
-    add("a renewal", told(renewal));
+    add("lease renewal", told(renewal));
     add("a lease's time", told(left));
     add("a grant", told(grant));
     let errors = status(&cluster, alone).await?.errors;
@@ -198,7 +198,7 @@ async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
 }
 
 #[tokio::test]
-async fn clients_are_told_that_nobody_leads() -> Result<()> {
+async fn errors_without_a_leader_match_etcd() -> Result<()> {
     let conclave = told_alone(Kind::Conclave).await?;
     println!("{conclave:#?}");
     if peers().is_err() {

@@ -1,4 +1,5 @@
-//! Locks and elections: the services answer as etcd's do, and exclude each other and etcd's client library, whatever dies.
+//! Checks that the lock and election services match etcd, and keep mutual exclusion with etcd's client library under
+//! failures.
 
 use std::time::Duration;
 
@@ -19,23 +20,23 @@ use conclave_tests::{
 use tokio::task::JoinHandle;
 use tonic::{Response, Status, Streaming};
 
-/// Seconds of the leases that must not end by themselves.
+/// TTL in seconds of leases that must not expire.
 const LONG: i64 = 600;
-/// The shortest lease that there is.
+/// The minimum TTL in seconds.
 const SHORT: i64 = 2;
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A server and what it was asked, in the form that is compared.
+/// A server and its normalized responses.
 struct Script {
     kind: Kind,
     client: Client,
     answers: Vec<String>,
 }
 
-/// An answer without what is a server's own.
+/// Formats a response without server-specific fields.
 fn shown<T: std::fmt::Debug>(answer: Result<Response<T>, Status>) -> String {
     match answer {
         Ok(response) => {
@@ -80,7 +81,7 @@ impl Script {
         self.say(&format!("unlock {key}"), answer);
     }
 
-    /// Calls in the background, and comes back when the call has its place in the line.
+    /// Starts a lock call in the background and returns once it is queued.
     async fn wait_for_lock(&mut self, name: &str, lease: i64) -> Result<Waiting> {
         let mut client = self.client.clone();
         let request = LockRequest { name: bytes(name), lease };
@@ -93,17 +94,17 @@ impl Script {
         let request = pb::RangeRequest { key: bytes(key), ..Default::default() };
         eventually(&format!("key {key}: {wanted}"), async || {
             let found = self.client.kv.clone().range(request.clone()).await?.into_inner().count == 1;
-            ensure!(found == wanted, "it is not so");
+            ensure!(found == wanted, "the keys differ from the expected ones");
             Ok(())
         })
         .await
     }
 
-    /// The revision that made the key.
+    /// Returns the key's create revision.
     async fn since(&self, key: &str) -> Result<i64> {
         let request = pb::RangeRequest { key: bytes(key), ..Default::default() };
         let found = self.client.kv.clone().range(request).await?.into_inner().kvs;
-        Ok(found.first().context("it is there")?.create_revision)
+        Ok(found.first().context("not found")?.create_revision)
     }
 
     async fn campaign(&mut self, name: &str, lease: i64, value: &str) {
@@ -122,7 +123,7 @@ impl Script {
         self.say(&format!("proclaim {value}"), answer);
     }
 
-    /// Without its header: that tells how far the store was when it was sent.
+    /// Records the next message without its header, whose revision depends on timing.
     async fn observed(&mut self, stream: &mut Streaming<LeaderResponse>) -> Result<()> {
         let seen = in_time("leader to observe", stream.message()).await??.context("the stream ended")?;
         self.say("observed", Ok(Response::new(seen.kv)));
@@ -137,7 +138,7 @@ impl Script {
 
 type Waiting = JoinHandle<Result<Response<LockResponse>, Status>>;
 
-/// The same on both servers, and what they answered.
+/// Runs a script on both servers, compares the responses and returns them.
 async fn same(script: impl AsyncFn(&mut Script) -> Result<()>) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for kind in [Kind::Etcd, Kind::Conclave] {
@@ -148,22 +149,22 @@ async fn same(script: impl AsyncFn(&mut Script) -> Result<()>) -> Result<Vec<Str
             .with_context(|| format!("{kind:?} {:#?}", run.answers))?;
         all.push(run.answers);
     }
-    let [etcd, conclave] = all.try_into().expect("there are two");
+    let [etcd, conclave] = all.try_into().expect("there are two servers");
     for (theirs, ours) in etcd.iter().zip(&conclave) {
         ensure!(theirs == ours, "etcd:     {theirs}\nconclave: {ours}");
     }
-    ensure!(etcd.len() == conclave.len(), "one answered less");
+    ensure!(etcd.len() == conclave.len(), "the numbers of responses differ");
     Ok(conclave)
 }
 
 #[tokio::test]
-async fn locks_are_answered_as_by_etcd() -> Result<()> {
+async fn lock_responses_match_etcd() -> Result<()> {
     let answers = same(async |run| {
         for id in [0x11, 0x22, 0x33, 0x44] {
             run.grant(id, LONG).await?;
         }
         run.lock("a", 0x11).await;
-        // Who holds it holds it, however often it asks.
+        // The holder can lock again without blocking.
         run.lock("a", 0x11).await;
         run.lock("", 0x11).await;
         run.lock("a/b", 0x11).await;
@@ -178,14 +179,14 @@ async fn locks_are_answered_as_by_etcd() -> Result<()> {
         run.unlock("a/11").await;
         let answer = second.await?;
         run.say("the second", answer);
-        // A compaction takes the history that the one who waits began with. From etcd it takes only what came before: one
-        // who has its place there and does not watch yet would fail.
+        // Compact past the waiter's start revision. On etcd, compact only earlier revisions, because a queued waiter
+        // that is not yet watching would fail.
         let revision = run.client.kv.put(pb::PutRequest { key: bytes("x"), ..Default::default() }).await?;
-        let newest = revision.into_inner().header.context("a header")?.revision;
+        let newest = revision.into_inner().header.context("missing header")?.revision;
         let revision = if run.kind == Kind::Conclave { newest } else { run.since("a/33").await? };
         run.client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
         let fourth = run.wait_for_lock("a", 0x44).await?;
-        // The lease of one who waits ends: it learns that when it would be its turn.
+        // A waiter whose lease ends is notified only when it reaches the front.
         run.revoke(0x33).await?;
         run.unlock("a/22").await;
         let answer = third.await?;
@@ -205,7 +206,7 @@ async fn locks_are_answered_as_by_etcd() -> Result<()> {
     Ok(())
 }
 
-/// The server's own lease is random, and the client learns it by the key.
+/// The server picks a random lease ID, which the client reads from the key.
 #[tokio::test]
 async fn without_a_lease_the_server_grants_one() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {
@@ -213,7 +214,7 @@ async fn without_a_lease_the_server_grants_one() -> Result<()> {
         let mut client = Client::connect(&server.url()).await?;
         let locked = client.lock.lock(LockRequest { name: bytes("a"), lease: 0 }).await?.into_inner();
         let key = String::from_utf8(locked.key.to_vec())?;
-        let id = i64::from_str_radix(key.strip_prefix("a/").context("the name and a slash")?, 16)?;
+        let id = i64::from_str_radix(key.strip_prefix("a/").context("the key lacks the lock prefix")?, 16)?;
         let lease = client.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
         ensure!(lease.granted_ttl == 60 && lease.keys == [locked.key], "{kind:?}: {lease:?}");
     }
@@ -225,7 +226,7 @@ fn key_of(name: &str, lease: i64, rev: i64) -> Option<LeaderKey> {
 }
 
 #[tokio::test]
-async fn elections_are_answered_as_by_etcd() -> Result<()> {
+async fn election_responses_match_etcd() -> Result<()> {
     let answers = same(async |run| {
         for id in [0x11, 0x22, 0x33] {
             run.grant(id, LONG).await?;
@@ -266,7 +267,7 @@ async fn elections_are_answered_as_by_etcd() -> Result<()> {
         run.resign(key_of("e", 0x11, rev)).await;
         run.resign(Some(LeaderKey::default())).await;
 
-        // A campaigner whose lease ended is told that it leads, by etcd as well.
+        // As in etcd, a candidate whose lease has ended is still reported as elected.
         let mut client = run.client.clone();
         let request = CampaignRequest { name: bytes("e"), lease: 0x33, value: bytes("gone") };
         let third = tokio::spawn(async move { client.election.campaign(request).await });
@@ -283,9 +284,9 @@ async fn elections_are_answered_as_by_etcd() -> Result<()> {
     Ok(())
 }
 
-/// Callers that go, by closing their connection or by their deadline, leave no key, though their leases live on.
+/// A caller that disconnects or times out leaves no key, although its lease is still alive.
 #[tokio::test]
-async fn who_goes_leaves_no_key_behind() -> Result<()> {
+async fn a_cancelled_waiter_leaves_no_key() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut run = Script::new(&server).await?;
     for id in [0x11, 0x22, 0x33, 0x44] {
@@ -301,16 +302,16 @@ async fn who_goes_leaves_no_key_behind() -> Result<()> {
     run.present("a/44", false).await?;
     gone.abort();
     run.present("a/22", false).await?;
-    ensure!(!stays.is_finished(), "who stays waits on");
+    ensure!(!stays.is_finished(), "the remaining waiter must keep waiting");
     run.unlock("a/11").await;
     let answer = in_time("turn", stays).await???;
-    ensure!(answer.into_inner().key == "a/33", "whose turn it is");
+    ensure!(answer.into_inner().key == "a/33", "the wrong waiter got the lock");
     Ok(())
 }
 
-/// The real `etcdctl lock` and `etcdctl elect` stand in one line with the services.
+/// The real `etcdctl lock` and `etcdctl elect` share one wait queue with the services.
 #[tokio::test]
-async fn etcdctl_stands_in_the_same_line() -> Result<()> {
+async fn etcdctl_shares_the_wait_queue() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut run = Script::new(&server).await?;
     let ctl = Bare::new(server.client);
@@ -318,23 +319,23 @@ async fn etcdctl_stands_in_the_same_line() -> Result<()> {
     run.lock("a", 0x11).await;
     let waits = ctl.follow(&["lock", "a"])?;
     let line = async |name: &str, count: i64| -> Result<()> {
-        eventually("line of that length", async || {
+        eventually("wait queue of the expected length", async || {
             let found = server_range(&server, in_line(name)).await?;
-            ensure!(found == count, "{found} stand in it");
+            ensure!(found == count, "{found} keys are queued");
             Ok(())
         })
         .await
     };
     line("a", 2).await?;
-    ensure!(waits.lines.try_recv().is_err(), "etcdctl waits");
+    ensure!(waits.lines.try_recv().is_err(), "etcdctl must wait");
     run.unlock("a/11").await;
-    let key = waits.lines.recv_timeout(Duration::from_secs(30)).context("etcdctl holds it")?;
+    let key = waits.lines.recv_timeout(Duration::from_secs(30)).context("etcdctl did not get the lock")?;
     ensure!(key.starts_with("a/"), "{key}");
-    // Its process is killed: the lease that it kept alive ends, and the next one's turn comes.
+    // Killing etcdctl lets its lease expire, and the next waiter gets the lock.
     drop(waits);
     let answer =
-        in_time("turn after the holder's end", run.client.lock.lock(LockRequest { name: bytes("a"), lease: 0x11 }));
-    ensure!(answer.await??.into_inner().key == "a/11", "whose turn it is");
+        in_time("lock after the holder's death", run.client.lock.lock(LockRequest { name: bytes("a"), lease: 0x11 }));
+    ensure!(answer.await??.into_inner().key == "a/11", "the wrong waiter got the lock");
 
     let elected = ctl.follow(&["elect", "e", "me"])?;
     elected.until("me")?;
@@ -345,9 +346,9 @@ async fn etcdctl_stands_in_the_same_line() -> Result<()> {
     line("b", 0).await
 }
 
-/// Told to end, both tools give back at once what they hold, or their place in the line.
+/// On a stop signal, both tools immediately release the lock or leave the queue.
 #[tokio::test]
-async fn who_is_told_to_end_gives_back() -> Result<()> {
+async fn a_stop_signal_releases_the_lock() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut run = Script::new(&server).await?;
     run.grant(0x11, LONG).await?;
@@ -357,11 +358,11 @@ async fn who_is_told_to_end_gives_back() -> Result<()> {
             let holds = ctl.follow(&line)?;
             holds.until(shown)?;
             ensure!(holds.stop()? == Some(0), "{line:?}");
-            // Nothing stands in the way of the next one.
+            // The next caller is not blocked.
             in_time("lock", run.lock("a", 0x11)).await?;
             let waits = ctl.follow(&line)?;
-            eventually("second in the line", async || {
-                ensure!(server_range(&server, in_line("a")).await? == 2, "there is none");
+            eventually("second waiter", async || {
+                ensure!(server_range(&server, in_line("a")).await? == 2, "none found");
                 Ok(())
             })
             .await?;
@@ -381,7 +382,7 @@ async fn server_range(server: &Server, request: pb::RangeRequest) -> Result<i64>
     Ok(Client::connect(&server.url()).await?.kv.range(request).await?.into_inner().count)
 }
 
-/// Three members, and contenders by all four ways, whose leader is killed again and again.
+/// Runs contenders of the given kinds on three members while repeatedly killing the leader.
 async fn contended(ways: &str) -> Result<()> {
     const CONTENDERS: u32 = 9;
     const HOLDS: u32 = 12;
@@ -397,35 +398,37 @@ async fn contended(ways: &str) -> Result<()> {
     let holds = contenders.finish(all)?;
     judge(&holds)?;
     for way in ways.split(',') {
-        ensure!(holds.iter().any(|hold| hold.way == way), "nobody held by {way}");
+        ensure!(holds.iter().any(|hold| hold.way == way), "no contender acquired through {way}");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn locks_exclude_while_leaders_die() -> Result<()> {
+async fn locks_stay_exclusive_while_leaders_die() -> Result<()> {
     contended("lock,mutex").await
 }
 
 #[tokio::test]
-async fn offices_exclude_while_leaders_die() -> Result<()> {
+async fn elections_stay_exclusive_while_leaders_die() -> Result<()> {
     contended("campaign,election").await
 }
 
-/// A member that is stopped in order tells those who wait there, and takes their keys along.
+/// A graceful stop fails the member's waiters and deletes their keys.
 #[tokio::test]
-async fn a_member_that_stops_sends_those_who_wait_away() -> Result<()> {
+async fn a_stopping_member_fails_its_waiters() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 1)?;
     let leader = cluster.leader().await?;
-    let mut run = Script::new(cluster.members[(leader + 1) % 3].server.as_ref().context("it runs")?).await?;
-    let mut other = Script::new(cluster.members[(leader + 2) % 3].server.as_ref().context("it runs")?).await?;
+    let mut run =
+        Script::new(cluster.members[(leader + 1) % 3].server.as_ref().context("the member is not running")?).await?;
+    let mut other =
+        Script::new(cluster.members[(leader + 2) % 3].server.as_ref().context("the member is not running")?).await?;
     run.grant(0x11, LONG).await?;
     run.grant(0x22, SHORT * 100).await?;
     other.lock("a", 0x11).await;
     let waits = run.wait_for_lock("a", 0x22).await?;
-    let stopped = cluster.members[(leader + 1) % 3].server.as_mut().context("it runs")?.stop()?;
+    let stopped = cluster.members[(leader + 1) % 3].server.as_mut().context("the member is not running")?.stop()?;
     ensure!(stopped.success(), "{stopped}");
-    let told = waits.await?.expect_err("it was not its turn");
+    let told = waits.await?.expect_err("the waiter must not get the lock");
     ensure!(told.code() == tonic::Code::Unavailable && told.message() == "etcdserver: server stopped", "{told:?}");
     other.present("a/22", false).await
 }

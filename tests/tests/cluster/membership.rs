@@ -1,4 +1,4 @@
-//! Members come, go, move and are replaced while clients write; answers are compared with etcd's.
+//! Adds, removes, updates and replaces members under writes, and compares responses with etcd.
 
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ use tonic::Code;
 
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.
 #[tokio::test]
-async fn one_three_five_three_one() -> Result<()> {
+async fn a_cluster_grows_and_shrinks_under_writes() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
     let outcome = async {
         grow(&mut cluster).await?;
@@ -34,7 +34,7 @@ async fn one_three_five_three_one() -> Result<()> {
     Ok(())
 }
 
-/// To five members, the newest of which dies at a random moment of the change, and comes back.
+/// Grows to five members. The newest is killed at a random point of the change and restarted.
 async fn grow(cluster: &mut Growing) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "grow");
     writers.more(100).await?;
@@ -44,7 +44,7 @@ async fn grow(cluster: &mut Growing) -> Result<()> {
         cluster.has_started(0, n).await?;
         writers.more(50).await?;
         if n >= 2 {
-            cluster.members[n - 1].server.take().context("it runs")?.kill()?;
+            cluster.members[n - 1].server.take().context("the member is not running")?.kill()?;
             writers.more(50).await?;
             cluster.start(n - 1)?;
         }
@@ -58,7 +58,7 @@ async fn grow(cluster: &mut Growing) -> Result<()> {
     Ok(())
 }
 
-/// To one member again; those that go keep what they have.
+/// Shrinks to one member. Removed members keep their data.
 async fn shrink(cluster: &mut Growing) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "shrink");
     for n in (1..5).rev() {
@@ -77,16 +77,16 @@ async fn shrink(cluster: &mut Growing) -> Result<()> {
     Ok(())
 }
 
-/// A member that was removed while it was away is told so when it comes back, and again each time.
+/// A member removed while it was down is rejected on every restart.
 #[tokio::test]
-async fn a_removed_member_stays_out() -> Result<()> {
+async fn a_removed_member_cannot_rejoin() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
     for n in 1..3 {
         cluster.add(0, false).await?;
         cluster.has_started(0, n).await?;
     }
     let id = cluster.id(0, "m3").await?;
-    cluster.members[2].server.take().context("it runs")?.kill()?;
+    cluster.members[2].server.take().context("the member is not running")?.kill()?;
     cluster.remove(1, id).await?;
     for _ in 0..2 {
         cluster.spawn(2)?;
@@ -94,26 +94,26 @@ async fn a_removed_member_stays_out() -> Result<()> {
         assert_eq!(status.code(), Some(79), "{log}");
         assert!(log.contains("\"cause\":\"removed\""), "{log}");
     }
-    // Its addresses are free for another one, under another id.
+    // Its addresses can be reused under a new ID.
     std::fs::remove_dir_all(&cluster.members[2].data_dir)?;
     let url = format!("--peer-urls=http://{}", cluster.members[2].peer);
-    eventually("a member that may be added", async || cluster.ctl(0, &["member", "add", "m3", &url])).await?;
+    eventually("successful member add", async || cluster.ctl(0, &["member", "add", "m3", &url])).await?;
     let initial: Vec<_> =
         cluster.members.iter().map(|member| format!("{}=http://{}", member.name, member.peer)).collect();
-    let role = cluster.members[2].options.cluster.as_mut().context("it has one")?;
+    let role = cluster.members[2].options.cluster.as_mut().context("no cluster settings")?;
     role.initial = initial.join(",");
     cluster.spawn(2)?;
     assert_ne!(cluster.has_started(0, 2).await?, id);
     Ok(())
 }
 
-/// Nobody comes back with an empty disk, whatever mode it asks for; and nobody comes who was not added.
+/// An emptied member is rejected in every start mode, as is a member that was never added.
 #[tokio::test]
 async fn an_emptied_member_does_not_join_again() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
     cluster.add(0, true).await?;
     cluster.has_started(0, 1).await?;
-    cluster.members[1].server.take().context("it runs")?.kill()?;
+    cluster.members[1].server.take().context("the member is not running")?.kill()?;
     std::fs::remove_dir_all(&cluster.members[1].data_dir)?;
     let peer = format!("http://{}", cluster.members[0].peer);
     for flags in [vec!["--initial-cluster-state=existing".to_owned()], vec![format!("--join={peer}")]] {
@@ -134,10 +134,10 @@ async fn an_emptied_member_does_not_join_again() -> Result<()> {
     Ok(())
 }
 
-/// The member that let the second voter in dies before it can say so. From then on nothing is committed without the
-/// newcomer, which does not start before it is told (test `growth`, seed 6).
+/// The member that admitted the second voter dies before responding. Nothing can commit without the new member, which
+/// cannot start without that response (test `growth`, seed 6).
 #[tokio::test]
-async fn a_newcomer_that_asks_again_is_let_in() -> Result<()> {
+async fn a_repeated_join_request_is_admitted() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
     let n = cluster.plan_added(0, false).await?;
     let (m1, peer_urls) =
@@ -146,13 +146,13 @@ async fn a_newcomer_that_asks_again_is_let_in() -> Result<()> {
         let question = JoinAsk { peer_urls: peer_urls.clone(), claim };
         in_time("answer", peer::ask(&Dialer::default(), &m1, &question)).await?.map_err(anyhow::Error::msg)
     };
-    let (_, JoinAnswer::Expected { member, .. }) = ask(None).await? else { bail!("it was added") };
+    let (_, JoinAnswer::Expected { member, .. }) = ask(None).await? else { bail!("the added member is not expected") };
     let claim = Some((member, 77));
-    ensure!(matches!(ask(claim).await?.1, JoinAnswer::Expected { .. }), "it may come");
+    ensure!(matches!(ask(claim).await?.1, JoinAnswer::Expected { .. }), "the join was rejected");
     cluster.kill(0)?;
     cluster.spawn(0)?;
     // The claim is committed, and applied again.
-    eventually("a member that needs the newcomer", async || {
+    eventually("join response without a quorum", async || {
         let before = Instant::now();
         let answer = ask(claim).await?.1;
         ensure!(matches!(answer, JoinAnswer::Expected { .. }), "{answer:?} after {:?}", before.elapsed());
@@ -160,11 +160,12 @@ async fn a_newcomer_that_asks_again_is_let_in() -> Result<()> {
     })
     .await?;
     let other = ask(Some((member, 78))).await?.1;
-    ensure!(!matches!(other, JoinAnswer::Expected { .. }), "another folder comes under the same id");
+    ensure!(!matches!(other, JoinAnswer::Expected { .. }), "a second data directory was admitted under the same ID");
     Ok(())
 }
 
-/// A learner joins by our own mode, follows, refuses what etcd's refuse, is promoted, and the leader goes.
+/// A learner joins with `--join`, catches up, rejects the same calls as in etcd and is promoted. Then the leader is
+/// removed.
 #[tokio::test]
 async fn a_learner_becomes_the_leader() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
@@ -174,7 +175,7 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
     cluster.members[n].options.flags = vec![join];
     cluster.spawn(n)?;
     let id = cluster.has_started(0, n).await?;
-    eventually("a learner that has caught up", async || {
+    eventually("caught-up learner", async || {
         let read = cluster.ctl(1, &["get", "a", "--consistency=s", "--print-value-only"])?;
         ensure!(read == "1\n", "{read}");
         Ok(())
@@ -182,21 +183,21 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
     .await?;
     let refused = cluster.refused(1, &["put", "b", "2"])?;
     assert!(refused.contains("rpc not supported for learner"), "{refused}");
-    eventually("a promotion", async || cluster.ctl(0, &["member", "promote", &format!("{id:x}")])).await?;
+    eventually("promotion", async || cluster.ctl(0, &["member", "promote", &format!("{id:x}")])).await?;
     cluster.ctl(0, &["put", "b", "2"])?;
     let first = cluster.id(0, "m1").await?;
     cluster.remove(0, first).await?;
     let (status, log) = cluster.ended(0).await?;
     assert_eq!(status.code(), Some(79), "{log}");
-    eventually("a cluster that goes on", async || cluster.ctl(1, &["put", "c", "3"])).await?;
+    eventually("successful write", async || cluster.ctl(1, &["put", "c", "3"])).await?;
     assert_eq!(cluster.ctl(1, &["get", "b", "--print-value-only"])?, "2\n");
     assert_eq!(cluster.table(1).await?.len(), 1);
     Ok(())
 }
 
-/// The second of two voters is needed for each write, so it must not get its vote while it is busy with an archive.
+/// Every write needs the second of two voters, so it must not be promoted while it installs a snapshot.
 #[tokio::test]
-async fn a_learner_is_promoted_only_with_its_state() -> Result<()> {
+async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<()> {
     let short = ["--snapshot-count=20", "--snapshot-catchup-entries=5", "--log-segment-bytes=4194304"];
     let mut cluster = Growing::begin(Kind::Conclave, &short)?;
     let mut client = cluster.client(0).await?;
@@ -204,23 +205,23 @@ async fn a_learner_is_promoted_only_with_its_state() -> Result<()> {
         let (key, value) = (format!("k{key}").into(), vec![7; 128 << 10].into());
         client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
     }
-    eventually("log that is cut", async || match client.admin.clone().log(LogRequest { first: 1 }).await {
+    eventually("log truncation", async || match client.admin.clone().log(LogRequest { first: 1 }).await {
         Err(status) if status.code() == Code::OutOfRange => Ok(()),
-        _ => bail!("its first entry is there"),
+        _ => bail!("the first entry still exists"),
     })
     .await?;
     let n = cluster.add(0, true).await?;
-    let id = cluster.table(0).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
+    let id = cluster.table(0).await?.iter().find(|member| member.is_learner).context("the learner is not listed")?.id;
     let promote = async || Ok(client.cluster.clone().member_promote(pb::MemberPromoteRequest { id }).await?);
     eventually("promotion", promote).await?;
     let installed = metric(cluster.members[n].client, "conclave_archives_installed_total")?;
-    ensure!(installed >= 1.0, "it has its vote, and no state");
+    ensure!(installed >= 1.0, "promoted before the snapshot was installed");
     Ok(())
 }
 
-/// The same requests to etcd and to us, one member each: the same words come back, ids and addresses apart.
+/// Compares single-member clusters, ignoring IDs and addresses.
 #[tokio::test]
-async fn etcd_says_the_same() -> Result<()> {
+async fn membership_errors_match_etcd() -> Result<()> {
     let mut said = Vec::new();
     for kind in [Kind::Conclave, Kind::Etcd] {
         let mut cluster = Growing::begin(kind, &[])?;
@@ -264,10 +265,10 @@ async fn etcd_says_the_same() -> Result<()> {
 }
 
 async fn table_without_name(cluster: &Growing) -> Result<u64> {
-    Ok(cluster.table(0).await?.into_iter().find(|member| member.name.is_empty()).context("a learner")?.id)
+    Ok(cluster.table(0).await?.into_iter().find(|member| member.name.is_empty()).context("no learner")?.id)
 }
 
-/// The server's words out of what etcdctl prints; what it prints of success has ids in it and is not compared.
+/// Extracts the server's error from etcdctl's output. Success output contains IDs and is not compared.
 fn error_of(printed: &str) -> String {
     let at = printed.find("etcdserver: ").or_else(|| printed.find("rpc error"));
     at.map_or("succeeded".to_owned(), |at| {

@@ -1,4 +1,4 @@
-//! Where the operator and the server meet: start lines that the one writes and the other reads, and what members say.
+//! Tests the contract between operator and server: generated flags and member status.
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_operator::{
@@ -12,7 +12,7 @@ use conclave_tests::{cluster::eventually, growing::Growing, process::Kind};
 use serde_json::json;
 
 #[test]
-fn the_server_takes_every_start_line() -> Result<()> {
+fn the_server_accepts_all_generated_flags() -> Result<()> {
     let server = json!({
         "quotaBytes": 8_589_934_592_i64, "heartbeatMs": 200, "electionMs": 2000, "maxRequestBytes": 2_097_152, "logLevel": "warn",
     });
@@ -39,16 +39,16 @@ fn the_server_takes_every_start_line() -> Result<()> {
     Ok(())
 }
 
-/// Three members, then two, then one: what a leader says, who is missed, and that nobody says anything without one.
+/// Checks the reported status as the cluster drops from three live members to two, then one.
 #[tokio::test]
-async fn members_say_how_they_are() -> Result<()> {
+async fn members_report_their_health() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
     let all: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
     let leader = cluster.leader().await?;
     let mut silences = Silences::default();
-    let answers = eventually("members that need nobody", async || {
+    let answers = eventually("healthy cluster", async || {
         let answers = members::ask(all.clone(), None).await;
-        let led = answers.led.as_ref().context("nobody leads")?;
+        let led = answers.led.as_ref().context("no leader")?;
         ensure!((led.members.len(), led.progress.len(), answers.clusters.len()) == (3, 3, 1), "{led:?}");
         ensure!(led.verdicts.values().all(|said| said.stop.is_ok() && said.remove.is_ok()), "{led:?}");
         Ok(answers)
@@ -60,19 +60,19 @@ async fn members_say_how_they_are() -> Result<()> {
     let follower = (leader + 1) % 3;
     let id = MemberId(cluster.has_started(leader, follower).await?);
     cluster.kill(follower)?;
-    let answers = eventually("a member that is missed", async || {
+    let answers = eventually("report of the dead member", async || {
         let answers = members::ask(all.clone(), None).await;
         ensure!(answers.led.as_ref().is_some_and(|led| !led.progress[&id].alive), "{answers:?}");
         Ok(answers)
     })
     .await?;
     silences.note(200, &answers);
-    let led = answers.led.context("it has a leader")?;
+    let led = answers.led.context("no leader")?;
     let others = led.verdicts.iter().filter(|(member, _)| **member != id);
     ensure!(others.clone().count() == 2 && others.clone().all(|(_, said)| said.stop.is_err()), "{led:?}");
 
     cluster.kill(leader)?;
-    let answers = eventually("a member that is alone", async || {
+    let answers = eventually("report of lost quorum", async || {
         let answers = members::ask(all.clone(), None).await;
         ensure!(answers.led.is_none() && answers.clusters.len() == 1, "{answers:?}");
         Ok(answers)
@@ -80,6 +80,6 @@ async fn members_say_how_they_are() -> Result<()> {
     .await?;
     silences.note(300, &answers);
     ensure!(silences.nobody_leads_s() == Some(300));
-    ensure!(silences.silent_since_s(id) == Some(200), "it is not heard of again because nobody leads");
+    ensure!(silences.silent_since_s(id) == Some(200), "losing the leader must not reset the unreachable time");
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Real members whose disk lost what they had synced: each says so, stays out of every vote, serves nobody, and comes back
-//! with the others' help. What it finds on the disk it keeps.
+//! Tests real members that lost synced data. Each reports the loss, neither votes nor serves, keeps its damaged files,
+//! and recovers from its peers.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use conclave_tests::{
 
 const WRITERS: usize = 8;
 
-/// Places in a segment, as `docs/disk-format.md` has them.
+/// Offsets in a segment; see `docs/disk-format.md`.
 const GENERATION: usize = 24;
 const MARKS: [usize; 2] = [4096, 8192];
 const RECORDS: usize = 12288;
@@ -29,15 +29,15 @@ const SLOTS: [usize; 2] = [0, 4096];
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    /// One bit in the middle of what the mark covers.
+    /// One bit is flipped in the middle of the synced range.
     Flipped,
-    /// Zeros from there on.
+    /// The segment is zeroed from that point.
     Erased,
-    /// The file ends there.
+    /// The segment is truncated at that point.
     Truncated,
     /// The newest segment is gone.
     Removed,
-    /// The whole store is gone, and the log is whole.
+    /// The store is deleted and the log is intact.
     StateGone,
     /// The store cannot be opened.
     StateBroken,
@@ -47,7 +47,7 @@ fn number(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Where the files of the store are: in the folder with the highest number, once another one took the place of the first.
+/// Returns the store's directory, which is the highest-numbered subdirectory once the store has been replaced.
 fn store(data: &Path) -> Result<PathBuf> {
     let kv = data.join("kv");
     let mut newest = None;
@@ -57,7 +57,7 @@ fn store(data: &Path) -> Result<PathBuf> {
     Ok(newest.map_or(kv.clone(), |number| kv.join(number.to_string())))
 }
 
-/// Damages the log of a member that does not run, below its mark.
+/// Damages a stopped member's store, or its log below the sync watermark.
 fn damage(data: &Path, damage: Damage) -> Result<()> {
     if matches!(damage, Damage::StateBroken) {
         return Ok(fs::write(store(data)?.join("CURRENT"), "nonsense")?);
@@ -74,9 +74,9 @@ fn damage(data: &Path, damage: Damage) -> Result<()> {
             newest = newest.max(Some((number(&bytes, GENERATION), path, bytes)));
         }
     }
-    let (generation, path, mut bytes) = newest.context("a segment")?;
+    let (generation, path, mut bytes) = newest.context("no segment")?;
     let marks = MARKS.iter().filter(|at| number(&bytes, **at) == generation);
-    let mark = *marks.max_by_key(|at| number(&bytes, **at + 8)).context("a mark")?;
+    let mark = *marks.max_by_key(|at| number(&bytes, **at + 8)).context("no watermark")?;
     let end = usize::try_from(number(&bytes, mark + 16))?;
     let (mut at, mut records) = (RECORDS, Vec::new());
     while at + RECORD_HEAD < end {
@@ -95,9 +95,9 @@ fn damage(data: &Path, damage: Damage) -> Result<()> {
     Ok(fs::write(path, bytes)?)
 }
 
-/// Segments of earlier generations are files that wait to be used again.
+/// Returns the oldest live generation. Older segments are spare files awaiting reuse.
 fn oldest_generation(hard_state: &[u8]) -> Result<u64> {
-    let newest = SLOTS.iter().max_by_key(|at| number(hard_state, **at + 24)).context("a slot")?;
+    let newest = SLOTS.iter().max_by_key(|at| number(hard_state, **at + 24)).context("no slot")?;
     Ok(number(hard_state, newest + 56))
 }
 
@@ -105,19 +105,19 @@ fn log_files(data: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(data.join("log"))? {
         let path = entry?.path();
-        let name = path.file_name().context("a name")?.to_string_lossy().into_owned();
+        let name = path.file_name().context("missing name")?.to_string_lossy().into_owned();
         files.insert(name, fs::read(path)?);
     }
     Ok(files)
 }
 
-/// The old files that are not the log's any more, under their old names.
+/// Returns the quarantined log files by their original names.
 fn aside(data: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let files = log_files(data)?.into_iter();
     Ok(files.filter_map(|(name, bytes)| Some((name.split_once(".aside-")?.0.to_owned(), bytes))).collect())
 }
 
-/// A port may be taken between our look and the bind: then all are chosen anew.
+/// Starts three members, retrying with new ports if one is taken before the bind.
 fn three(folder: &Path, seed: u64) -> Result<Cluster> {
     let mut last = None;
     for attempt in 0..3 {
@@ -131,11 +131,11 @@ fn three(folder: &Path, seed: u64) -> Result<Cluster> {
             Err(error) => last = Some(error),
         }
     }
-    Err(last.expect("three rounds, each returned or left its error"))
+    Err(last.expect("each failed attempt stored its error"))
 }
 
 fn said(cluster: &Cluster, n: usize) -> Result<String> {
-    Ok(fs::read_to_string(cluster.members[n].log.as_ref().context("a log")?)?)
+    Ok(fs::read_to_string(cluster.members[n].log.as_ref().context("no log file")?)?)
 }
 
 fn http_get(address: SocketAddr, path: &str) -> Result<String> {
@@ -158,7 +158,7 @@ async fn leader_at(url: &str) -> Result<u64> {
 }
 
 #[tokio::test]
-async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
+async fn lost_data_is_recovered_from_peers() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = three(folder.path(), 40)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
@@ -166,7 +166,7 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
     let logs = [Damage::Flipped, Damage::Erased, Damage::Truncated, Damage::Removed];
     let damages = logs.into_iter().chain([Damage::StateGone, Damage::StateBroken]);
     for (round, what) in damages.enumerate() {
-        // A leader too: with its log gone another one has to lead.
+        // Include the leader, which forces an election.
         let victim = if round == 0 { cluster.leader().await? } else { round % 3 };
         let data = cluster.members[victim].data_dir.clone();
         cluster.kill(victim)?;
@@ -186,17 +186,17 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
             name.ends_with(".seg") && !spare
         };
         for (name, bytes) in found.iter().filter(|(name, bytes)| held(name, bytes)) {
-            // A log that is whole is opened before it is known that the state is not.
+            // An intact log is opened before the damage to the state is detected.
             let opened = matches!(what, Damage::StateGone | Damage::StateBroken) && kept.contains_key(name);
-            assert!(opened || kept.get(name) == Some(bytes), "{what:?}: {name} was not kept as it was");
+            assert!(opened || kept.get(name) == Some(bytes), "{what:?}: {name} was not preserved");
         }
         assert!(kept.contains_key("hard-state"), "{what:?}: {:?}", kept.keys());
         assert_eq!(
             text.contains("kv.aside"),
             matches!(what, Damage::StateBroken),
-            "what cannot be opened is put aside"
+            "only an unreadable store is quarantined"
         );
-        assert!(!data.join("kv.aside").exists(), "until the member is whole again");
+        assert!(!data.join("kv.aside").exists(), "the quarantined store must be deleted after recovery");
         writers.more(100).await?;
         cluster.caught_up().await?;
     }
@@ -205,10 +205,10 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
-    // And once more, the way any member starts.
+    // A normal restart must work afterwards.
     (0..3).try_for_each(|n| cluster.kill(n))?;
     cluster.start_members(&[0, 1, 2])?;
-    // They are ready before they know all that is committed, and may agree on less. This read waits for the rest.
+    // Members can be ready, and agree, before they know the full commit index. This read waits for it.
     let read = pb::RangeRequest { key: "w/".into(), ..Default::default() };
     let url = cluster.members[0].url();
     eventually("linearizable read", async || Ok(Client::connect(&url).await?.kv.range(read.clone()).await?)).await?;
@@ -219,9 +219,9 @@ async fn whatever_was_lost_comes_back_from_the_others() -> Result<()> {
     Ok(())
 }
 
-/// Two of three would be a majority, if the second of them could remember what it acknowledged.
+/// Two of three are not a quorum if one of them has lost acknowledged entries.
 #[tokio::test]
-async fn who_recovers_says_so_and_never_votes() -> Result<()> {
+async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = three(folder.path(), 41)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
@@ -234,7 +234,7 @@ async fn who_recovers_says_so_and_never_votes() -> Result<()> {
     let acknowledged = writers.stop()?;
     cluster.spawn(victim)?;
     let (url, client) = (cluster.members[victim].url(), cluster.members[victim].client);
-    eventually("a member that was told that nobody leads", async || {
+    eventually("report that there is no leader", async || {
         let ready = http_get(client, "/readyz")?;
         ensure!(ready.contains("none is the leader"), "{ready}");
         ensure!(ready.starts_with("HTTP/1.1 503") && ready.contains("[-]recovering failed"), "{ready}");
@@ -246,22 +246,22 @@ async fn who_recovers_says_so_and_never_votes() -> Result<()> {
     let health = http_get(client, "/health")?;
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\""), "{health}");
     assert!(http_get(client, "/metrics")?.contains("conclave_server_recovering 1"));
-    let refused = get(&url).await.expect_err("nothing is served");
+    let refused = get(&url).await.expect_err("a recovering member must not serve");
     assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused:?}");
     assert!(refused.message().contains("the member is recovering"), "{refused:?}");
-    // Its vote would make the third member lead, the one with the longest log of all.
+    // Its vote would elect the third member, which has the longest log.
     let whole = cluster.members[leader].url();
-    eventually("a leader that steps down alone", async || {
+    eventually("step-down of the isolated leader", async || {
         ensure!(leader_at(&whole).await? == 0);
         Ok(())
     })
     .await?;
-    // Several elections are tried; each of them asks the member that recovers.
+    // Several elections run, and each requests the recovering member's vote.
     let log = said(&cluster, victim)?;
     assert!(!log.contains("starting Raft node") || log.rfind("starting Raft node") < log.rfind("synced data was lost"));
     assert_eq!(leader_at(&whole).await?, 0);
     cluster.start_members(&[other])?;
-    eventually("a member that serves again", async || {
+    eventually("recovered member", async || {
         get(&url).await?;
         Ok(())
     })
@@ -275,10 +275,9 @@ async fn who_recovers_says_so_and_never_votes() -> Result<()> {
     Ok(())
 }
 
-/// No majority has a whole log: nothing is made up, nothing is lost, and each says what is missing. One log that comes
-/// back is enough.
+/// Without a majority of intact logs, members wait, change no data and report the cause. Restoring one log is enough.
 #[tokio::test]
-async fn two_of_three_wait_for_a_log() -> Result<()> {
+async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = three(folder.path(), 42)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
@@ -291,7 +290,7 @@ async fn two_of_three_wait_for_a_log() -> Result<()> {
     (0..3).try_for_each(|n| cluster.spawn(n))?;
     for n in [1, 2] {
         let client = cluster.members[n].client;
-        eventually("a member that knows of the other one", async || {
+        eventually("report of the other recovering member", async || {
             let ready = http_get(client, "/readyz")?;
             ensure!(ready.contains("these are also recovering"), "{ready}");
             ensure!(ready.contains("restore"), "{ready}");
@@ -299,17 +298,18 @@ async fn two_of_three_wait_for_a_log() -> Result<()> {
         })
         .await?;
     }
-    // The two hear of each other whether the third listens yet or not.
-    let leader = eventually("answer of the third", async || leader_at(&cluster.members[0].url()).await).await?;
-    assert_eq!(leader, 0, "one of three is no majority");
-    cluster.members[1].server.as_mut().context("it runs")?.stop()?;
+    // The two can find each other before the third is listening.
+    let leader =
+        eventually("response from the third member", async || leader_at(&cluster.members[0].url()).await).await?;
+    assert_eq!(leader, 0, "one of three is not a majority");
+    cluster.members[1].server.as_mut().context("the member is not running")?.stop()?;
     for (name, bytes) in saved {
         fs::write(cluster.members[1].data_dir.join("log").join(name), bytes)?;
     }
     cluster.spawn(1)?;
     for n in 0..3 {
         let url = cluster.members[n].url();
-        eventually("members that serve again", async || {
+        eventually("recovered members", async || {
             ensure!(leader_at(&url).await? != 0);
             Ok(())
         })
@@ -323,9 +323,9 @@ async fn two_of_three_wait_for_a_log() -> Result<()> {
     Ok(())
 }
 
-/// Votes are nobody else's to give back.
+/// Peers cannot restore a member's vote.
 #[tokio::test]
-async fn a_forgotten_vote_is_not_healed() -> Result<()> {
+async fn a_lost_vote_is_not_repaired() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = three(folder.path(), 43)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
@@ -348,7 +348,7 @@ async fn a_forgotten_vote_is_not_healed() -> Result<()> {
             "{}",
             ended.stderr
         );
-        assert_eq!(fs::read(&path)?, bytes, "nothing was changed");
+        assert_eq!(fs::read(&path)?, bytes, "the file must be unchanged");
         assert!(aside(&cluster.members[2].data_dir)?.is_empty());
     }
     writers.more(100).await?;

@@ -1,5 +1,4 @@
-//! What an operator does to a cluster that is in use: replaces members, moves leadership, drains and stops, and asks
-//! beforehand whether that may be done.
+//! Tests administration under load: replacement, leadership transfer, drain, stop, and their dry runs.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +14,11 @@ use conclave_tests::{
 use tonic::{Code, Status};
 
 const WRITERS: usize = 16;
-/// Between two writes of a client.
+/// Pause between a client's writes.
 const REST: Duration = Duration::from_millis(5);
-/// Writes go on within two election timeouts, thrice for a busy machine.
+/// Writes resume within two election timeouts, tripled for a busy machine.
 const GAP: Duration = Duration::from_secs(3 * 2);
-/// What is refused needs no timer: half an election timeout, on a busy machine too.
+/// A rejection waits for no timer, so half an election timeout is enough even on a busy machine.
 const AT_ONCE: Duration = Duration::from_millis(500);
 
 async fn progress(cluster: &Growing) -> Result<admin::ProgressResponse> {
@@ -27,11 +26,11 @@ async fn progress(cluster: &Growing) -> Result<admin::ProgressResponse> {
     Ok(cluster.client(leader).await?.admin.progress(admin::ProgressRequest {}).await?.into_inner())
 }
 
-/// Adds a learner, and waits until it could vote.
+/// Adds a learner and waits until it is ready for promotion.
 async fn learner(cluster: &mut Growing, through: usize) -> Result<(usize, u64)> {
     let n = cluster.add(through, true).await?;
     let id = cluster.has_started(through, n).await?;
-    eventually("a learner that is in sync", async || {
+    eventually("caught-up learner", async || {
         let progress = progress(cluster).await?;
         ensure!(progress.members.iter().any(|member| member.id == id && member.ready), "{progress:?}");
         Ok(())
@@ -41,14 +40,14 @@ async fn learner(cluster: &mut Growing, through: usize) -> Result<(usize, u64)> 
 }
 
 async fn replace(cluster: &Growing, through: usize, old_id: u64, new_id: u64) -> Result<()> {
-    eventually("a replacement", async || {
+    eventually("member replacement", async || {
         let replaced = async {
             let request = admin::ReplaceRequest { old_id, new_id };
             cluster.client(through).await?.admin.replace(request).await?;
             Ok::<_, anyhow::Error>(())
         };
         let Err(error) = replaced.await else { return Ok(()) };
-        // The answer may be lost with the leader; what counts is the table.
+        // The response may be lost with the leader, so check the member list.
         let table = cluster.table(through).await?;
         let done = |member: &pb::Member| member.id == new_id && !member.is_learner;
         if table.iter().any(done) && table.iter().all(|member| member.id != old_id) { Ok(()) } else { Err(error) }
@@ -86,7 +85,7 @@ async fn one_for_another(who: Who) -> Result<()> {
     }
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
-    println!("{who:?}: {} writes, gap of the change {gap:?}", acknowledged.values.len());
+    println!("{who:?}: {} writes, gap during the change {gap:?}", acknowledged.values.len());
     assert!(gap < GAP, "{gap:?} without a write");
     assert_eq!(cluster.table(through).await?.len(), 3);
     agree(&cluster.urls()).await?;
@@ -99,7 +98,7 @@ async fn a_dead_member_is_replaced() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_living_member_is_replaced() -> Result<()> {
+async fn a_live_follower_is_replaced() -> Result<()> {
     one_for_another(Who::Follower).await
 }
 
@@ -108,8 +107,8 @@ async fn the_leader_is_replaced() -> Result<()> {
     one_for_another(Who::Leader).await
 }
 
-/// There is nobody to hand over to. The one that stays dies before it knows that it is alone, and comes back later than any
-/// patience lasts: the one that goes waits for it, also when it is started again, and gives it the vote that it still needs.
+/// The new member dies before it learns that it is the only voter, and returns after every timeout has passed. The
+/// removed member must wait, even across a restart, to give it the vote that it still needs.
 #[tokio::test]
 async fn the_only_member_is_replaced() -> Result<()> {
     let mut cluster = Growing::begin(Kind::Conclave, &[])?;
@@ -118,14 +117,14 @@ async fn the_only_member_is_replaced() -> Result<()> {
     let (new, new_id) = learner(&mut cluster, 0).await?;
     replace(&cluster, 0, old_id, new_id).await?;
     cluster.kill(new)?;
-    // Three times what a removed member waits otherwise.
+    // Three times a removed member's usual wait.
     let mut looks = tokio::time::interval(Duration::from_millis(100));
     let until = Instant::now() + Duration::from_secs(3);
     let mut goes_on = true;
     while goes_on && Instant::now() < until {
         looks.tick().await;
-        // It ends if the other one had said that it knows.
-        goes_on = cluster.members[0].server.as_mut().context("it runs")?.ended()?.is_none();
+        // It exits if the new member had already confirmed the change.
+        goes_on = cluster.members[0].server.as_mut().context("the member is not running")?.ended()?.is_none();
     }
     if goes_on {
         cluster.kill(0)?;
@@ -136,17 +135,17 @@ async fn the_only_member_is_replaced() -> Result<()> {
     assert_eq!(status.code(), Some(79), "{log}");
     cluster.spawn(0)?;
     let (status, log) = cluster.ended(0).await?;
-    assert_eq!(status.code(), Some(79), "it reads in its own table that it was removed, and is told so again: {log}");
-    eventually("a cluster of the other one", async || cluster.ctl(new, &["put", "b", "2"])).await?;
+    assert_eq!(status.code(), Some(79), "a restarted removed member must exit again: {log}");
+    eventually("write through the new member", async || cluster.ctl(new, &["put", "b", "2"])).await?;
     assert_eq!(cluster.ctl(new, &["get", "a", "--print-value-only"])?, "1\n");
     assert_eq!(cluster.table(new).await?.len(), 1);
     Ok(())
 }
 
-/// Of two members one goes; nothing is written any more, and the other one dies the moment that it has said so: it must
-/// know that it is alone, for nobody else can tell it.
+/// One of two members is removed, and the other dies just after acknowledging it. The survivor must remember the
+/// change, because no peer is left to report it.
 #[tokio::test]
-async fn who_is_left_knows_it_after_a_crash() -> Result<()> {
+async fn the_remaining_member_remembers_a_removal_after_a_crash() -> Result<()> {
     for leads in [true, false] {
         let mut cluster = Growing::found(Kind::Conclave, 2, &["--strict-reconfig-check=false"]).await?;
         let leader = cluster.leader().await?;
@@ -157,7 +156,7 @@ async fn who_is_left_knows_it_after_a_crash() -> Result<()> {
         cluster.kill(stays)?;
         cluster.kill(goes)?;
         cluster.spawn(stays)?;
-        eventually("a cluster of one", async || cluster.ctl(stays, &["put", "a", "1"])).await?;
+        eventually("write to the remaining member", async || cluster.ctl(stays, &["put", "a", "1"])).await?;
         assert_eq!(cluster.table(stays).await?.len(), 1);
     }
     Ok(())
@@ -174,9 +173,8 @@ async fn advice(cluster: &Growing, id: u64, stop: bool) -> Result<admin::Verdict
     Ok(answer.into_inner())
 }
 
-/// What the dry-runs say is what happens.
 #[tokio::test]
-async fn advice_comes_true() -> Result<()> {
+async fn dry_runs_predict_the_outcome() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -187,7 +185,7 @@ async fn advice_comes_true() -> Result<()> {
     let writers = Writers::paced(cluster.urls(), WRITERS, "w", REST);
     writers.more(100).await?;
     for id in &ids {
-        eventually("a yes for each of three", async || {
+        eventually("approval for all three members", async || {
             for stop in [true, false] {
                 let verdict = advice(&cluster, *id, stop).await?;
                 ensure!(verdict.allowed && (verdict.healthy, verdict.needed) == (2, 2), "{verdict:?}");
@@ -199,8 +197,8 @@ async fn advice_comes_true() -> Result<()> {
     let _ = writers.gap();
     cluster.kill(one)?;
     writers.more(200).await?;
-    assert!(writers.gap() < GAP, "it was said to be possible");
-    eventually("a no for those that are left", async || {
+    assert!(writers.gap() < GAP, "writes stalled after an approved stop");
+    eventually("rejection for the remaining members", async || {
         let verdicts = [advice(&cluster, ids[two], true).await?, advice(&cluster, ids[leader], true).await?];
         ensure!(verdicts.iter().all(|verdict| !verdict.allowed && verdict.needed == 2), "{verdicts:?}");
         let [again, gone] = [advice(&cluster, ids[one], true).await?, advice(&cluster, ids[one], false).await?];
@@ -210,10 +208,10 @@ async fn advice_comes_true() -> Result<()> {
         Ok(())
     })
     .await?;
-    // It was said that nothing goes on then.
-    cluster.members[two].server.as_ref().context("it runs")?.pause(true)?;
+    // The dry run predicted that this stops writes.
+    cluster.members[two].server.as_ref().context("the member is not running")?.pause(true)?;
     let answered = tokio::time::timeout(Duration::from_secs(3), async {
-        // What was on its way may be answered still, by either of the two.
+        // Either member may still acknowledge in-flight writes.
         loop {
             let before = writers.count();
             if tokio::time::timeout(Duration::from_secs(1), writers.more(1)).await.is_err() {
@@ -221,15 +219,15 @@ async fn advice_comes_true() -> Result<()> {
             }
         }
     });
-    answered.await.context("writes go on without a quorum")?;
-    cluster.members[two].server.as_ref().context("it runs")?.pause(false)?;
+    answered.await.context("writes continued without a quorum")?;
+    cluster.members[two].server.as_ref().context("the member is not running")?.pause(false)?;
     writers.more(100).await?;
-    // The one that is away may be removed, and then nobody may stop.
+    // The stopped member may be removed, after which neither of the others may stop.
     cluster.remove(leader, ids[one]).await?;
     let _ = writers.gap();
     writers.more(100).await?;
-    assert!(writers.gap() < GAP, "it was said to be possible");
-    eventually("a no for both of two", async || {
+    assert!(writers.gap() < GAP, "writes stalled after an approved stop");
+    eventually("rejection for both members", async || {
         for id in [ids[leader], ids[two]] {
             let verdict = advice(&cluster, id, true).await?;
             ensure!(!verdict.allowed && (verdict.healthy, verdict.needed) == (1, 2), "{verdict:?}");
@@ -241,9 +239,9 @@ async fn advice_comes_true() -> Result<()> {
     agree(&cluster.urls()).await.map(drop)
 }
 
-/// Drained and stopped, one after the other, the leader first: whoever is sent away finds another member at once.
+/// Drains and stops each member in turn, leader first. Clients move to another member immediately.
 #[tokio::test]
-async fn a_drained_member_fails_nobody() -> Result<()> {
+async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
     for round in 0..3 {
         let leader = cluster.leader().await?;
@@ -252,11 +250,11 @@ async fn a_drained_member_fails_nobody() -> Result<()> {
         writers.more(200).await?;
         let _ = writers.gap();
         let drained = cluster.client(who).await?.admin.drain(admin::DrainRequest { undo: false }).await?.into_inner();
-        assert_ne!(drained.leader, 0, "another one leads when it is answered");
-        assert_ne!(drained.leader, drained.header.context("a header")?.member_id);
-        let mut server = cluster.members[who].server.take().context("it runs")?;
+        assert_ne!(drained.leader, 0, "another member must lead when the drain returns");
+        assert_ne!(drained.leader, drained.header.context("missing header")?.member_id);
+        let mut server = cluster.members[who].server.take().context("the member is not running")?;
         let stopping = std::thread::spawn(move || server.stop());
-        eventually("the end of the drained member", async || {
+        eventually("exit of the drained member", async || {
             ensure!(stopping.is_finished());
             Ok(())
         })
@@ -269,8 +267,8 @@ async fn a_drained_member_fails_nobody() -> Result<()> {
         println!("gap {gap:?}, {:#?}", acknowledged.failures);
         assert!(gap < GAP, "{gap:?} without a write");
         for failure in acknowledged.failures.keys() {
-            // Refused before anything was done, not even connected, or not sent, since the connection had said goodbye by
-            // then (RFC 9113, section 6.8: what a GOAWAY does not name was not looked at).
+            // Allow only errors for unprocessed requests: rejected early, not connected, or sent after GOAWAY (RFC
+            // 9113, section 6.8).
             let words = [
                 "server stopped",
                 "connecting to",
@@ -282,7 +280,7 @@ async fn a_drained_member_fails_nobody() -> Result<()> {
             assert!(harmless, "{:#?}", acknowledged.failures);
         }
         cluster.start(who)?;
-        eventually("all that was written", async || {
+        eventually("replication of all writes", async || {
             let url = format!("http://{}", cluster.members[who].client);
             acknowledged.check(&url, &format!("w{round}/")).await
         })
@@ -300,13 +298,13 @@ async fn move_leader(cluster: &Growing, at: usize, target_id: u64) -> Result<(Du
 }
 
 fn refused(answer: Result<(), Status>, code: Code, text: &str) {
-    let status = answer.expect_err("it is refused");
+    let status = answer.expect_err("it must be rejected");
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
-/// Leadership is not handed to somebody who cannot take it: nobody waits for that, least of all the writers.
+/// The transfer fails immediately and does not stall writes.
 #[tokio::test]
-async fn leadership_goes_only_to_who_can_take_it() -> Result<()> {
+async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 3, &["--strict-reconfig-check=false"]).await?;
     let leader = cluster.leader().await?;
     let away = (leader + 1) % 3;
@@ -316,13 +314,13 @@ async fn leadership_goes_only_to_who_can_take_it() -> Result<()> {
     // Added as a voter, and never started.
     let n = cluster.plan_added(leader, false).await?;
     let table = cluster.table(leader).await?;
-    let new = table.iter().find(|member| member.name.is_empty()).context("the newcomer")?.id;
+    let new = table.iter().find(|member| member.name.is_empty()).context("the new member is not listed")?.id;
     let (took, answer) = move_leader(&cluster, leader, new).await?;
     refused(answer, Code::FailedPrecondition, "etcdserver: bad leader transferee");
     assert!(took < AT_ONCE, "{took:?}");
-    // A voter that has been away for an election timeout.
+    // A voter that has been down for an election timeout.
     cluster.kill(away)?;
-    eventually("the news that it is away", async || {
+    eventually("report of the dead member", async || {
         let progress = progress(&cluster).await?;
         ensure!(progress.members.iter().any(|member| member.id == away_id && !member.alive), "{progress:?}");
         Ok(())
@@ -336,15 +334,15 @@ async fn leadership_goes_only_to_who_can_take_it() -> Result<()> {
     writers.more(50).await?;
     let gap = writers.gap();
     assert!(gap < AT_ONCE * 2, "{gap:?} without a write");
-    // A learner that has a vote since a moment ago takes over, whether it knows that already or not.
+    // A newly promoted learner takes over, even if it has not yet applied its promotion.
     cluster.spawn(away)?;
     cluster.spawn(n)?;
     let id = cluster.has_started(leader, n).await?;
-    let (_, answer) = eventually("a newcomer that leads", async || {
+    let (_, answer) = eventually("transfer to the new member", async || {
         let leader = cluster.leader().await?;
         let moved = move_leader(&cluster, leader, id).await?;
         if let Err(status) = &moved.1 {
-            // Far behind is far behind; whatever else it is, it is no hang.
+            // It may be rejected for lagging, but must not hang.
             ensure!(moved.0 < GAP, "{moved:?}");
             ensure!(status.message() != "etcdserver: unhealthy cluster", "{moved:?}");
         }
@@ -359,7 +357,7 @@ async fn leadership_goes_only_to_who_can_take_it() -> Result<()> {
     acknowledged.check(&format!("http://{}", cluster.members[n].client), "w/").await
 }
 
-/// Promoted and asked to lead in the same breath: the hand-over does not wait for a timer.
+/// A transfer directly after promotion does not wait for a timer.
 #[tokio::test]
 async fn a_new_voter_leads_at_once() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 1, &["--strict-reconfig-check=false"]).await?;
@@ -371,7 +369,7 @@ async fn a_new_voter_leads_at_once() -> Result<()> {
         writers.more(100).await?;
         let mut client: Client = cluster.client(leader).await?;
         let mut began = Instant::now();
-        // On a busy machine it may have fallen behind again: a tenth of a short log is little.
+        // On a busy machine it may lag again, because a tenth of a short log is only a few entries.
         let mut again = tokio::time::interval(Duration::from_millis(10));
         while let Err(status) = client.cluster.member_promote(pb::MemberPromoteRequest { id }).await {
             ensure!(status.message().ends_with("in sync with leader"), "{status}");

@@ -1,4 +1,4 @@
-//! Three real members: clients anywhere, a leader that dies, an emptied disk, a bad network.
+//! Tests three real members with clients on each, leader crashes, an emptied disk and network faults.
 
 use std::{
     fs,
@@ -22,7 +22,7 @@ use conclave_tests::{
 const WRITERS: usize = 16;
 
 fn ctl(cluster: &Cluster, n: usize, args: &[&str], stdin: &str) -> Result<String> {
-    let server = cluster.members[n].server.as_ref().context("it runs")?;
+    let server = cluster.members[n].server.as_ref().context("the member is not running")?;
     let printed = Bare::new(server.client).run(args, stdin)?;
     ensure!(printed.success, "etcdctl {} on {}: {printed:#?}", args.join(" "), cluster.members[n].name);
     Ok(printed.out)
@@ -31,21 +31,21 @@ fn ctl(cluster: &Cluster, n: usize, args: &[&str], stdin: &str) -> Result<String
 async fn put(url: &str, key: &str, value: &str) -> Result<i64> {
     let put = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
     let mut client = Client::connect(url).await?;
-    let answer = in_time("answer to a put", client.kv.put(put)).await??.into_inner();
-    Ok(answer.header.context("a header")?.revision)
+    let answer = in_time("put response", client.kv.put(put)).await??.into_inner();
+    Ok(answer.header.context("missing header")?.revision)
 }
 
 #[tokio::test]
-async fn etcdctl_through_every_member() -> Result<()> {
+async fn etcdctl_works_through_every_member() -> Result<()> {
     let cluster = Cluster::start(Kind::Conclave, 3, 1)?;
     let leader = cluster.leader().await?;
     let followers: Vec<_> = (0..3).filter(|n| *n != leader).collect();
     for n in 0..3 {
         let (key, other) = (format!("key-{n}"), (n + 1) % 3);
         ctl(&cluster, n, &["put", &key, "first"], "")?;
-        // What one member acknowledged, a linearizable read on any other one sees.
+        // A linearizable read on any member sees a write acknowledged by another.
         assert_eq!(ctl(&cluster, other, &["get", &key, "--print-value-only"], "")?, "first\n");
-        let server = cluster.members[n].server.as_ref().context("it runs")?;
+        let server = cluster.members[n].server.as_ref().context("the member is not running")?;
         let follow = Bare::new(server.client).follow(&["watch", &key, "--rev=1"])?;
         ctl(&cluster, other, &["put", &key, "second"], "")?;
         assert_eq!(follow.until("second")?, ["PUT", &key, "first", "PUT", &key, "second"]);
@@ -53,10 +53,10 @@ async fn etcdctl_through_every_member() -> Result<()> {
         ctl(&cluster, n, &["txn"], &txn)?;
         assert_eq!(ctl(&cluster, other, &["get", &key, "--print-value-only"], "")?, "third\n");
         let granted = ctl(&cluster, n, &["lease", "grant", "600"], "")?;
-        let lease = granted.split(' ').nth(1).context("an id")?.to_owned();
+        let lease = granted.split(' ').nth(1).context("missing ID")?.to_owned();
         ctl(&cluster, other, &["put", "leased", "x", &format!("--lease={lease}")], "")?;
         ctl(&cluster, n, &["lease", "revoke", &lease], "")?;
-        assert_eq!(ctl(&cluster, other, &["get", "leased"], "")?, "", "its keys went with the lease");
+        assert_eq!(ctl(&cluster, other, &["get", "leased"], "")?, "", "revoking the lease must delete its keys");
         let list = ctl(&cluster, n, &["member", "list"], "")?;
         for member in &cluster.members {
             assert!(list.contains(&format!("started, {}, http://{}", member.name, member.proxy.address)), "{list}");
@@ -65,7 +65,7 @@ async fn etcdctl_through_every_member() -> Result<()> {
     for n in followers {
         let (from, to) = (cluster.members[n].url(), cluster.members[leader].url());
         let revision = put(&from, "through-a-follower", &n.to_string()).await?;
-        assert_eq!(put(&to, "through-the-leader", "x").await?, revision + 1, "one order for all");
+        assert_eq!(put(&to, "through-the-leader", "x").await?, revision + 1, "all members share one revision order");
     }
     let status = ctl(&cluster, 0, &["endpoint", "status", "--cluster", "--write-out=json"], "")?;
     let leader = Client::connect(&cluster.urls()[0]).await?.maintenance.status(pb::StatusRequest {}).await?;
@@ -76,7 +76,7 @@ async fn etcdctl_through_every_member() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_leader_dies_during_writes() -> Result<()> {
+async fn acknowledged_writes_survive_leader_crashes() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 2)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     for round in 0..3 {
@@ -101,9 +101,9 @@ async fn the_leader_dies_during_writes() -> Result<()> {
     Ok(())
 }
 
-/// All at once, as when the power goes.
+/// Kills all members together, as in a power failure.
 #[tokio::test]
-async fn all_members_die_and_come_back() -> Result<()> {
+async fn acknowledged_writes_survive_a_crash_of_all_members() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 3)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(500).await?;
@@ -118,7 +118,7 @@ async fn all_members_die_and_come_back() -> Result<()> {
     Ok(())
 }
 
-/// Not left behind by a test that fails.
+/// Kills the process on drop, so that a failed test does not leak it.
 struct Started(std::process::Child);
 
 impl Drop for Started {
@@ -132,19 +132,19 @@ fn refused(mut command: Command, termination_log: &std::path::Path) -> Result<(E
     fs::write(termination_log, "")?;
     command.arg(format!("--termination-log={}", termination_log.display()));
     let ended = run_to_end(command)?;
-    let line = ended.stderr.lines().find(|line| line.starts_with("{\"cause\"")).context("a line of JSON")?.to_owned();
-    assert_eq!(fs::read_to_string(termination_log)?, line, "the same in the termination log");
+    let line = ended.stderr.lines().find(|line| line.starts_with("{\"cause\"")).context("no JSON line")?.to_owned();
+    assert_eq!(fs::read_to_string(termination_log)?, line, "the termination log must have the same line");
     Ok((ended, serde_json::from_str(&line)?))
 }
 
 #[tokio::test]
-async fn a_wiped_folder_is_refused() -> Result<()> {
+async fn a_wiped_data_directory_is_rejected() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 4)?;
     put(&cluster.members[0].url(), "before", "x").await?;
     cluster.leader().await?;
     let folder = tempfile::tempdir()?;
     let log = folder.path().join("termination-log");
-    // With its vote a majority would come about: the second member is down.
+    // The second member is down, so the wiped member's vote would complete a majority.
     cluster.kill(2)?;
     cluster.kill(1)?;
     fs::remove_dir_all(&cluster.members[2].data_dir)?;
@@ -153,7 +153,7 @@ async fn a_wiped_folder_is_refused() -> Result<()> {
         let status = Client::connect(&url).await?.maintenance.status(pb::StatusRequest {}).await?;
         Ok(status.into_inner().leader)
     };
-    eventually("a member that knows that it is alone", async || {
+    eventually("report of a lost leader", async || {
         ensure!(leader().await? == 0);
         Ok(())
     })
@@ -162,11 +162,11 @@ async fn a_wiped_folder_is_refused() -> Result<()> {
         let (ended, told) = refused(cluster.command(2)?, &log)?;
         assert_eq!((ended.status.code(), told["exit"].as_i64()), (Some(78), Some(78)), "{}", ended.stderr);
         assert_eq!(told["cause"], "disk-emptied", "{told}");
-        assert!(!ended.stderr.contains("starting Raft node"), "raft never ran: {}", ended.stderr);
+        assert!(!ended.stderr.contains("starting Raft node"), "Raft must not start: {}", ended.stderr);
         let identity = fs::read_to_string(cluster.members[2].data_dir.join("identity"))?;
         assert!(identity.contains("\"initialised\": false"), "{identity}");
     }
-    assert_eq!(leader().await?, 0, "nobody voted with the first member");
+    assert_eq!(leader().await?, 0, "the first member must get no vote");
     cluster.start_members(&[1])?;
     cluster.leader().await?;
     put(&cluster.members[0].url(), "after", "x").await?;
@@ -182,8 +182,8 @@ async fn a_first_start_waits_for_all() -> Result<()> {
     let mut early: Vec<_> = (0..2)
         .map(|n| Ok(Started(cluster.command(n)?.stderr(std::process::Stdio::piped()).spawn()?)))
         .collect::<Result<Vec<_>>>()?;
-    // Both have met when each has written down the other.
-    eventually("two members that have met", async || {
+    // Each member records the other after their handshake.
+    eventually("handshake between the two members", async || {
         for n in 0..2 {
             ensure!(cluster.members[n].data_dir.join("known-peers").exists(), "member {n}");
         }
@@ -196,12 +196,12 @@ async fn a_first_start_waits_for_all() -> Result<()> {
     for Started(child) in &mut early {
         rustix::process::kill_process(rustix::process::Pid::from_child(child), rustix::process::Signal::TERM)?;
         let status = wait_for_end(child, Duration::from_secs(30))?;
-        assert!(status.success(), "an end that was asked for: {status}");
+        assert!(status.success(), "a requested stop must succeed: {status}");
         let mut log = String::new();
         child.stderr.take().context("piped")?.read_to_string(&mut log)?;
         assert!(!log.contains("starting Raft node"), "{log}");
     }
-    // The same folders again, and all of them this time.
+    // Restart with the same directories, this time with all members.
     cluster.start_members(&[0, 1, 2])?;
     put(&cluster.members[1].url(), "a", "b").await?;
     // From now on a majority is enough.
@@ -212,11 +212,11 @@ async fn a_first_start_waits_for_all() -> Result<()> {
 }
 
 #[tokio::test]
-async fn modes_say_what_must_be_there() -> Result<()> {
+async fn start_modes_validate_the_data_directory() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 6)?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     let list = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
-    let header = list.header.context("a header")?;
+    let header = list.header.context("missing header")?;
     cluster.kill(0)?;
     let folder = tempfile::tempdir()?;
     let log = folder.path().join("termination-log");
@@ -224,7 +224,7 @@ async fn modes_say_what_must_be_there() -> Result<()> {
         let mut command = cluster.command(0)?;
         command.args(flags);
         let (ended, told) = refused(command, &log)?;
-        Ok((ended.status.code(), told["cause"].as_str().context("a cause")?.to_owned()))
+        Ok((ended.status.code(), told["cause"].as_str().context("missing cause")?.to_owned()))
     };
     let expect = |cluster: u64, member: u64| {
         ["--resume".to_owned(), format!("--expect-cluster-id={cluster:x}"), format!("--expect-member-id={member:x}")]
@@ -237,12 +237,12 @@ async fn modes_say_what_must_be_there() -> Result<()> {
     let nowhere = format!("--data-dir={}", folder.path().join("nowhere").display());
     assert_eq!(with(&[nowhere.clone(), "--resume".to_owned()])?, empty);
     assert!(!folder.path().join("nowhere").exists(), "--resume made something");
-    // The others know this member with another folder.
+    // The peers know this member with a different data directory.
     let emptied = (Some(78), "disk-emptied".to_owned());
     for mode in [format!("--join=http://{}", cluster.members[1].peer), "--initial-cluster-state=existing".to_owned()] {
         assert_eq!(with(&[nowhere.clone(), mode.clone()])?, emptied, "{mode}");
     }
-    // With a member in the folder each of them goes on; so does a start line whose initial cluster makes no sense.
+    // With an existing member, every mode resumes, even with an invalid initial cluster.
     let goes_on = [
         expect(header.cluster_id, header.member_id).to_vec(),
         vec!["--bootstrap".to_owned()],
@@ -252,37 +252,34 @@ async fn modes_say_what_must_be_there() -> Result<()> {
     for flags in goes_on {
         let child = Started(cluster.command(0)?.args(&flags).stderr(std::process::Stdio::null()).spawn()?);
         let url = cluster.members[0].url();
-        let began = eventually("a member that goes on", async || put(&url, "a", "b").await).await;
+        let began = eventually("resumed member", async || put(&url, "a", "b").await).await;
         drop(child);
         began.with_context(|| flags.join(" "))?;
     }
     Ok(())
 }
 
-/// Everything that goes to one member is delayed, cut in the middle of frames and damaged.
+/// Traffic to one member is delayed, cut mid-frame and corrupted.
 #[tokio::test]
-async fn a_bad_network() -> Result<()> {
+async fn writes_survive_network_faults() -> Result<()> {
     let cluster = Cluster::start(Kind::Conclave, 3, 7)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(200).await?;
     for n in 0..3 {
         let faults = &cluster.members[n].proxy.faults;
         faults.delay_ms.store(40, SeqCst);
-        writers.more(200).await.with_context(|| format!("delays in front of member {n}\n{}", cluster.logs()))?;
+        writers.more(200).await.with_context(|| format!("delays to member {n}\n{}", cluster.logs()))?;
         faults.cut_one_in.store(40, SeqCst);
-        writers
-            .more(200)
-            .await
-            .with_context(|| format!("delays and cuts in front of member {n}\n{}", cluster.logs()))?;
+        writers.more(200).await.with_context(|| format!("delays and disconnects to member {n}\n{}", cluster.logs()))?;
         faults.flip_one_in.store(40, SeqCst);
         faults.delay_ms.store(0, SeqCst);
         writers
             .more(200)
             .await
-            .with_context(|| format!("cuts and flips in front of member {n}\n{}", cluster.logs()))?;
-        eventually("cuts and flips", async || {
+            .with_context(|| format!("disconnects and bit flips to member {n}\n{}", cluster.logs()))?;
+        eventually("disconnects and bit flips", async || {
             let (cuts, flips) = (faults.cuts.load(SeqCst), faults.flips.load(SeqCst));
-            ensure!(cuts >= 5 && flips >= 5, "{cuts} cuts, {flips} flips");
+            ensure!(cuts >= 5 && flips >= 5, "{cuts} disconnects, {flips} bit flips");
             Ok(())
         })
         .await?;
@@ -297,7 +294,7 @@ async fn a_bad_network() -> Result<()> {
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
-    // What was damaged on its way was found out, and is counted under etcd's names.
+    // Corruption in transit is detected and counted in etcd's metrics.
     let sum = |name: &str| -> Result<u64> {
         let mut sum = 0;
         for member in &cluster.members {
@@ -323,9 +320,8 @@ fn http_get(address: std::net::SocketAddr, path: &str) -> Result<String> {
     Ok(answer)
 }
 
-/// What strangers send to the peer port ends their connection and nothing else.
 #[tokio::test]
-async fn garbage_on_the_peer_port() -> Result<()> {
+async fn garbage_on_the_peer_port_closes_only_its_connection() -> Result<()> {
     let cluster = Cluster::start(Kind::Conclave, 3, 8)?;
     let magic = b"\xc5CNCLVP\n";
     let frame = |payload: &[u8]| {
@@ -366,7 +362,7 @@ async fn garbage_on_the_peer_port() -> Result<()> {
             let _ = stream.read_to_end(&mut answer);
             assert!(answer.is_empty() || answer.starts_with(magic), "{case:?} got {answer:?}");
         }
-        // HTTP on the same port is what it was.
+        // HTTP still works on the same port.
         let answer = http_get(member.peer, "/version")?;
         assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"etcdserver\":\"3.7"), "{answer}");
         put(&member.url(), "a", "b").await?;

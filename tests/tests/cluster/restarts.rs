@@ -69,7 +69,7 @@ async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<(
     std::fs::remove_dir_all(&cluster.members[0].data_dir)?;
     // The second start finds the directory that the first one left.
     for _ in 0..2 {
-        std::fs::remove_file(cluster.members[0].options.log.as_ref().context("a log")?)?;
+        std::fs::remove_file(cluster.members[0].options.log.as_ref().context("no log file")?)?;
         cluster.spawn(0)?;
         let (status, log) = cluster.ended(0).await?;
         ensure!(status.code() == Some(78) && !log.contains("\"leader\"") && !log.contains("ready to serve"), "{log}");
@@ -94,7 +94,7 @@ async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
     cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
     cluster.start(0)?;
     cluster.spawn(1)?;
-    let log = cluster.members[1].options.log.as_ref().context("a log")?;
+    let log = cluster.members[1].options.log.as_ref().context("no log file")?;
     eventually("error from the old member", async || {
         std::fs::read_to_string(log)?.contains("two histories").then_some(()).context("not yet")
     })

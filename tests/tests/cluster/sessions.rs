@@ -1,4 +1,4 @@
-//! Sessions and locks of the client library: who dies is noticed, whose link flaps is not, and who was asleep is refused.
+//! Tests the client library's sessions and locks with killed holders, flapping links and paused holders.
 
 use std::{path::Path, time::Duration};
 
@@ -14,7 +14,7 @@ use conclave_tests::{
 
 /// Runs a [`Holder`].
 const PROGRAM: &str = env!("CARGO_BIN_EXE_locks");
-/// Longer than any test waits: what ends sooner was noticed.
+/// The TTL exceeds every test timeout, so an earlier end proves that the failure was detected.
 const LONG: SessionOptions =
     SessionOptions { ttl: Duration::from_secs(600), grace: Duration::from_millis(600), delay: Duration::ZERO };
 
@@ -23,9 +23,9 @@ async fn session(url: &str, options: SessionOptions) -> Result<Session> {
 }
 
 async fn stand(client: &Client, lock: &str, wanted: usize) -> Result<()> {
-    eventually("line of that length", async || {
+    eventually("wait queue of the expected length", async || {
         let found = client.list(&Keys::prefix(format!("{lock}/"))).await?.kvs.len();
-        ensure!(found == wanted, "{found} stand in it");
+        ensure!(found == wanted, "{found} keys are queued");
         Ok(())
     })
     .await
@@ -37,13 +37,13 @@ async fn a_killed_holder_is_noticed() -> Result<()> {
     let client = Reach::new(cluster.urls()).connect().await?;
     let mut next = Session::begin(&client, LONG).await?;
     for member in &cluster.members {
-        // Each member hears of its own streams.
+        // Each member detects its own broken streams.
         let holder = Holder::start(Path::new(PROGRAM), &member.url(), "a")?;
         let token = holder.token;
         let waits = tokio::spawn(async move { (next.mutex("a").lock().await, next) });
         stand(&client, "a", 2).await?;
         holder.kill()?;
-        let (guard, session) = in_time("the next one's turn", waits).await??;
+        let (guard, session) = in_time("lock for the next waiter", waits).await??;
         let guard = guard?;
         ensure!(guard.token() > token && guard.is_protected(), "{guard:?}");
         guard.release().await?;
@@ -53,7 +53,7 @@ async fn a_killed_holder_is_noticed() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_link_that_flaps_is_not_the_end() -> Result<()> {
+async fn a_session_survives_a_flapping_link() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let proxy = Proxy::start(1)?;
     proxy.set_target(server.client);
@@ -64,35 +64,35 @@ async fn a_link_that_flaps_is_not_the_end() -> Result<()> {
         // First nothing gets through, then the connection is closed too.
         proxy.faults.black_hole.store(true, std::sync::atomic::Ordering::SeqCst);
         let ended = tokio::time::timeout(Duration::from_millis(150), holds.ended()).await;
-        ensure!(ended.is_err(), "it ended");
+        ensure!(ended.is_err(), "ended unexpectedly");
         proxy.faults.cut_one_in.store(1, std::sync::atomic::Ordering::SeqCst);
         proxy.faults.black_hole.store(false, std::sync::atomic::Ordering::SeqCst);
         let ended = tokio::time::timeout(Duration::from_millis(150), holds.ended()).await;
-        ensure!(ended.is_err(), "it ended");
+        ensure!(ended.is_err(), "ended unexpectedly");
         proxy.faults.heal();
-        // Longer than any promise lasts: after that it is alive by a stream that it has now.
+        // Wait out the safe period, so that only a new stream can keep the session alive.
         let ended = tokio::time::timeout(LONG.grace * 2, holds.ended()).await;
-        ensure!(ended.is_err(), "it ended");
-        eventually("a session that knows it is safe", async || {
+        ensure!(ended.is_err(), "ended unexpectedly");
+        eventually("live session", async || {
             ensure!(holds.state() == State::Alive, "{:?}", holds.state());
             Ok(())
         })
         .await?;
-        ensure!(matches!(other.mutex("a").try_lock().await, Err(Error::Held)), "somebody else got it");
+        ensure!(matches!(other.mutex("a").try_lock().await, Err(Error::Held)), "another client got the lock");
     }
     guard.release().await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn who_was_asleep_is_refused() -> Result<()> {
+async fn a_paused_holder_is_fenced() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut sleeps = Holder::start(Path::new(PROGRAM), &server.url(), "a")?;
-    ensure!(sleeps.write("owner")? == "written", "it holds the lock");
+    ensure!(sleeps.write("owner")? == "written", "the holder's write was rejected");
     sleeps.pause(true)?;
-    // Its connection stays open: only its silence ends its session, after the default of 5 s.
+    // Its connection stays open, so the session ends only after the default TTL of 5 s.
     let next = session(&server.url(), LONG).await?;
-    let guard = in_time("the next one's turn", next.mutex("a").lock()).await??;
+    let guard = in_time("lock for the next waiter", next.mutex("a").lock()).await??;
     ensure!(guard.token() > sleeps.token, "{guard:?}");
     sleeps.pause(false)?;
     ensure!(sleeps.write("owner")? == "refused", "it wrote without the lock");
@@ -101,7 +101,7 @@ async fn who_was_asleep_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// The same by the helpers of Conclave and by the means of any etcd.
+/// Runs the same checks with Conclave's extensions or the plain etcd API.
 async fn shared_locks(kind: Kind) -> Result<()> {
     let server = Server::start(kind, &Options::default())?;
     let client = Reach::new([server.url()]).connect().await?;
@@ -115,83 +115,83 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let late = tokio::spawn(async move { reader.rw_lock("rw").read().await });
     stand(&client, "rw", 4).await?;
     for guard in reads {
-        ensure!(!writes.is_finished() && !late.is_finished(), "nobody overtakes");
+        ensure!(!writes.is_finished() && !late.is_finished(), "a waiter jumped the queue");
         guard.release().await?;
     }
-    let write = in_time("the writer's turn", writes).await???;
-    ensure!(!late.is_finished(), "a reader beside a writer");
+    let write = in_time("write lock", writes).await???;
+    ensure!(!late.is_finished(), "a reader ran alongside a writer");
     let token = write.token();
     drop(write);
-    ensure!(in_time("the late reader's turn", late).await???.token() > token, "tokens rise");
+    ensure!(in_time("late read lock", late).await???.token() > token, "tokens must increase");
 
     let two = one.semaphore("two", 2);
     let (first, _second) = (two.acquire().await?, two.acquire().await?);
-    ensure!(matches!(other.semaphore("two", 2).try_acquire().await, Err(Error::Held)), "a third one");
+    ensure!(matches!(other.semaphore("two", 2).try_acquire().await, Err(Error::Held)), "a third permit was granted");
     stand(&client, "two", 2).await?;
     let waits = other.semaphore("two", 2);
     let waits = tokio::spawn(async move { waits.acquire().await });
     stand(&client, "two", 3).await?;
     first.release().await?;
-    let _third = in_time("the third one's turn", waits).await???;
+    let _third = in_time("third permit", waits).await???;
 
-    // Who gives up leaves the line.
+    // A cancelled waiter leaves the queue.
     let held = one.mutex("a").lock().await?;
     let gives_up = other.clone();
     let gives_up = tokio::spawn(async move { gives_up.mutex("a").lock().await });
     stand(&client, "a", 2).await?;
     gives_up.abort();
     stand(&client, "a", 1).await?;
-    // Who is closed takes all along.
+    // Closing a session releases all its locks.
     one.close().await;
-    ensure!(!held.is_protected(), "its session is over");
-    ensure!(matches!(held.release().await, Err(Error::SessionLost)), "it was held no more");
-    let _held = in_time("the lock", other.mutex("a").lock()).await??;
+    ensure!(!held.is_protected(), "still protected after the session closed");
+    ensure!(matches!(held.release().await, Err(Error::SessionLost)), "release must report the lost session");
+    let _held = in_time("lock", other.mutex("a").lock()).await??;
     Ok(())
 }
 
 #[tokio::test]
-async fn shared_locks_of_conclave() -> Result<()> {
+async fn shared_locks_work_on_conclave() -> Result<()> {
     shared_locks(Kind::Conclave).await
 }
 
 #[tokio::test]
-async fn shared_locks_of_etcd() -> Result<()> {
+async fn shared_locks_work_on_etcd() -> Result<()> {
     shared_locks(Kind::Etcd).await
 }
 
 #[tokio::test]
-async fn elections() -> Result<()> {
+async fn elections_pass_leadership_in_order() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let server = Server::start(kind, &Options::default())?;
         let client = Reach::new([server.url()]).connect().await?;
         let (one, other) = (Session::begin(&client, LONG).await?, Session::begin(&client, LONG).await?);
         let first = one.election("office").campaign("one").await?;
         let mut observer = other.election("office").observe();
-        ensure!(in_time("a leader", observer.next()).await?? == "one", "who leads");
+        ensure!(in_time("a leader", observer.next()).await?? == "one", "wrong leader");
         first.proclaim("one, still").await?;
-        ensure!(in_time("what it says", observer.next()).await?? == "one, still", "what it says");
+        ensure!(in_time("proclaimed value", observer.next()).await?? == "one, still", "proclaimed value");
         let candidate = other.clone();
         let second = tokio::spawn(async move { candidate.election("office").campaign("other").await });
         stand(&client, "office", 2).await?;
-        // Its work ends before somebody else leads.
+        // Its work is cancelled before another candidate leads.
         let work = first.run(std::future::pending::<()>());
         let (worked, ()) = tokio::join!(work, one.clone().close());
         ensure!(matches!(worked, Err(Error::SessionLost)), "{worked:?}");
-        ensure!(first.proclaim("too late").await.is_err(), "it leads no more");
-        let _second = in_time("the next leader", second).await???;
-        ensure!(in_time("the next leader", observer.next()).await?? == "other", "who leads");
+        ensure!(first.proclaim("too late").await.is_err(), "a former leader could proclaim");
+        let _second = in_time("next leader", second).await???;
+        ensure!(in_time("next leader", observer.next()).await?? == "other", "wrong leader");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_said() -> Result<()> {
+async fn invalid_options_return_clear_errors() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     ensure!(matches!(Reach::new(Vec::<String>::new()).connect().await, Err(Error::NoEndpoint)), "no endpoint");
     ensure!(matches!(Reach::new(["ftp://a:1"]).connect().await, Err(Error::BadEndpoint(_))), "a bad endpoint");
     let silent = Reach::new(["http://127.0.0.1:1"]).deadline(Duration::from_millis(200)).connect().await;
     ensure!(matches!(silent, Err(Error::Unreachable { .. } | Error::Deadline)), "{silent:?}");
-    // One that answers is enough.
+    // One reachable endpoint is enough.
     let client = Reach::new(["http://127.0.0.1:1".to_owned(), server.url()]).connect().await?;
     let second = Duration::from_secs(1);
     for (options, says) in [
@@ -209,7 +209,7 @@ async fn what_makes_no_sense_is_said() -> Result<()> {
     let lost = session.clone();
     session.close().await;
     ensure!(lost.state() == State::Lost, "{:?}", lost.state());
-    ensure!(matches!(lost.mutex("a").lock().await, Err(Error::SessionLost)), "a lock of a session that is over");
-    ensure!(matches!(client.put_in(&lost, "a", "b").await, Err(Error::SessionLost)), "a key of it");
+    ensure!(matches!(lost.mutex("a").lock().await, Err(Error::SessionLost)), "locked with a lost session");
+    ensure!(matches!(client.put_in(&lost, "a", "b").await, Err(Error::SessionLost)), "wrote with a lost session");
     Ok(())
 }

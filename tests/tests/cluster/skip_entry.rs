@@ -43,7 +43,7 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 1, ttl: 3_600 }).await?;
     skip(&dirs[0], "--index=1 --term=1", Some("in use"))?;
     for member in &mut cluster.members {
-        member.server.take().context("it runs")?.stop()?;
+        member.server.take().context("the member is not running")?.stop()?;
         plant_defect(&member.data_dir)?;
     }
 
@@ -54,7 +54,7 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     let put = pb::PutRequest { key: "kept".into(), lease: 1, ..Default::default() };
     client.kv.put(put.clone()).await?;
     ensure!(client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.is_err());
-    let log = cluster.members[leader].server.take().context("it ran")?.last_words()?;
+    let log = cluster.members[leader].server.take().context("the member was not started")?.last_words()?;
     cluster.members[1 - leader].server = None;
     let flags = log.split_once("debug skip-entry ").and_then(|(_, rest)| rest.split_once(" DATA_DIR"));
     let (flags, _) = flags.with_context(|| format!("the entry is not named: {log}"))?;

@@ -1,4 +1,4 @@
-//! Members that talk to each other with TLS: they elect, replicate and recover as without, and let nobody else in.
+//! Checks that members using peer TLS elect, replicate and recover normally, and reject untrusted peers.
 
 use std::{
     io::{Read, Write},
@@ -27,7 +27,7 @@ use conclave_tests::{
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rustls::{ClientConnection, pki_types::ServerName};
 
-/// Three members on loopback, with flags of their own beside the common ones.
+/// Three members on loopback, each with its own extra flags.
 struct Three {
     places: [(SocketAddr, SocketAddr); 3],
     folder: tempfile::TempDir,
@@ -48,7 +48,7 @@ impl Three {
         Ok(Self { places: [free_ports()?, free_ports()?, free_ports()?], folder, flags, running: [None, None, None] })
     }
 
-    /// Starts it and waits for nothing.
+    /// Starts a member without waiting for it.
     fn spawn(&mut self, n: usize) -> Result<()> {
         let url = |n: usize| format!("m{n}=https://{}", self.places[n].1);
         let (initial, peer) = ([url(0), url(1), url(2)].join(","), self.places[n].1);
@@ -69,7 +69,7 @@ impl Three {
         self.running.iter().flatten().map(|server| format!("{}\n\n", server.log())).collect()
     }
 
-    /// A put through this member, which needs a majority that hears each other.
+    /// Puts through this member, which requires a connected majority.
     async fn put(&self, n: usize, value: &str) -> Result<()> {
         let put = async || {
             let mut client = Client::connect(&self.url(n)).await?;
@@ -89,21 +89,21 @@ impl Three {
         for n in 0..3 {
             let mut client = Client::connect(&self.url(n)).await?;
             let status = client.maintenance.status(pb::StatusRequest {}).await?.into_inner();
-            if status.header.context("a header")?.member_id == status.leader {
+            if status.header.context("missing header")?.member_id == status.leader {
                 return Ok(n);
             }
         }
-        anyhow::bail!("nobody says that it leads\n{}", self.logs())
+        anyhow::bail!("no member is the leader\n{}", self.logs())
     }
 }
 
-/// They elect, replicate, lose their leader, and take it back.
+/// Elects, replicates, kills the leader and restarts it.
 async fn live_through_a_loss(mut three: Three) -> Result<()> {
     (0..3).try_for_each(|n| three.spawn(n))?;
     three.put(0, "1").await?;
     three.all_agree().await?;
     let leader = three.leader().await?;
-    three.running[leader].take().context("it runs")?.kill()?;
+    three.running[leader].take().context("the member is not running")?.kill()?;
     three.put((leader + 1) % 3, "2").await?;
     three.spawn(leader)?;
     three.put(leader, "3").await?;
@@ -112,12 +112,12 @@ async fn live_through_a_loss(mut three: Three) -> Result<()> {
 }
 
 #[tokio::test]
-async fn with_certificates_of_one_authority() -> Result<()> {
+async fn a_cluster_works_with_certificates_from_one_ca() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let flags = |n: usize| -> Result<Vec<String>> {
         let issued = authority.issue(&format!("member{n}"), &Wish { common_name: "member", ..Wish::default() })?;
-        // What it shows where it connects is for clients only, and names a host from which it does not come.
+        // The outgoing certificate is for client use only and names a different host.
         let wish = Wish { common_name: "member", hosts: vec!["10.1.2.3"], usages: vec![ClientAuth], ..Wish::default() };
         let outgoing = authority.issue(&format!("outgoing{n}"), &wish)?;
         let more = [
@@ -133,15 +133,15 @@ async fn with_certificates_of_one_authority() -> Result<()> {
 }
 
 #[tokio::test]
-async fn with_certificates_that_they_make() -> Result<()> {
+async fn a_cluster_works_with_self_signed_certificates() -> Result<()> {
     let auto = || vec!["--peer-auto-tls".to_owned()];
     live_through_a_loss(Three::plan([auto(), auto(), auto()], tempfile::tempdir()?)?).await
 }
 
-/// The others go on without a member whose certificate is another authority's, or another host's, and take it as soon as it
-/// shows what they want to see: no start is needed for that.
+/// Peers reject a certificate from another CA or for another host. They accept the member without a restart once it has
+/// a valid one.
 #[tokio::test]
-async fn a_member_with_a_wrong_certificate_stays_out() -> Result<()> {
+async fn a_member_with_a_wrong_certificate_is_rejected() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let stranger = Authority::new(folder.path(), "stranger", (-1, 30))?;
@@ -154,7 +154,7 @@ async fn a_member_with_a_wrong_certificate_stays_out() -> Result<()> {
     let elsewhere = Wish { hosts: vec!["10.1.2.3"], ..Wish::default() };
     for (issuer, wish, why) in [(&stranger, Wish::default(), "UnknownIssuer"), (&authority, elsewhere, "not 127.0.0.1")]
     {
-        three.running[2].take().context("it runs")?.kill()?;
+        three.running[2].take().context("the member is not running")?.kill()?;
         issuer.issue("odd", &wish)?;
         three.spawn(2)?;
         three.put(0, "2").await?;
@@ -164,21 +164,21 @@ async fn a_member_with_a_wrong_certificate_stays_out() -> Result<()> {
             ensure!(lines.any(|line| line.contains(why)), "{why}: {logs}");
             Ok(())
         };
-        eventually("refusal in a log", refused).await?;
+        eventually("logged rejection", refused).await?;
     }
     authority.issue("odd", &Wish::default())?;
     three.put(2, "3").await?;
     three.all_agree().await
 }
 
-/// Handshakes that are begun and never ended, as fast as members answer them; until it is dropped.
+/// Starts and abandons handshakes as fast as members respond, until dropped.
 struct Flood {
     stop: Arc<AtomicBool>,
     answered: Arc<AtomicUsize>,
 }
 
 impl Flood {
-    /// The same first words each time: they cost the attacker nothing, and the member a signature.
+    /// Reuses one ClientHello, which costs the sender nothing and the member a signature.
     fn start(members: Vec<SocketAddr>) -> Result<Self> {
         let config = client_config(&TlsFlags::default(), &Trusting::Anybody, None).map_err(anyhow::Error::msg)?;
         let mut words = Vec::new();
@@ -210,9 +210,9 @@ impl Drop for Flood {
     }
 }
 
-/// Anybody can ask a member for handshakes. Heartbeats and entries do not wait behind them.
+/// Unauthenticated handshakes must not delay heartbeats or entries.
 #[tokio::test]
-async fn a_flood_of_handshakes_between_members() -> Result<()> {
+async fn a_handshake_flood_does_not_disturb_replication() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let issued = authority.issue("member", &Wish::default())?;
@@ -232,7 +232,7 @@ async fn a_flood_of_handshakes_between_members() -> Result<()> {
     while flood.answered.load(Relaxed) < 5_000 {
         writers.more(100).await?;
     }
-    // Connections that say nothing take the room of strangers, and members that are connected need none.
+    // Idle connections fill the handshake slots, which connected members do not need.
     let silent: Vec<_> =
         three.places.iter().flat_map(|(_, peer)| (0..300).map(move |_| TcpStream::connect(peer))).collect();
     writers.more(500).await?;

@@ -1,4 +1,4 @@
-//! conclavectl is etcdctl to whoever cannot see its name; and what the document says of it is true today.
+//! Checks that conclavectl behaves like etcdctl, and that the documented comparison is current.
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -11,19 +11,19 @@ use conclave_tests::{
 };
 
 #[tokio::test]
-async fn conclavectl_does_what_etcdctl_does() -> Result<()> {
+async fn conclavectl_matches_etcdctl() -> Result<()> {
     let rows = compare().await?;
     let broken: Vec<_> = rows.iter().flat_map(|row| row.broken()).collect();
-    ensure!(broken.is_empty(), "{} differences that nothing explains:\n{}", broken.len(), broken.join("\n"));
+    ensure!(broken.is_empty(), "{} unexplained differences:\n{}", broken.len(), broken.join("\n"));
     let written = std::fs::read_to_string(root().join("docs/conclavectl.md"))?;
     let hint = "run `cargo run -p conclave-test-tools --bin conclavectl-table`";
     ensure!(written == document(&rows), "docs/conclavectl.md is out of date: {hint}");
     Ok(())
 }
 
-/// Both tools store what a member streams; what was stored is whole, and what was altered is refused.
+/// Both tools save a valid snapshot, and an altered one is rejected.
 #[test]
-fn snapshots_are_stored_and_judged() -> Result<()> {
+fn snapshots_are_saved_and_verified() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let (theirs, ours) = (Bare::new(server.client), Bare::new(server.client).by(conclavectl()?));
     // More than one chunk, and values that do not compress.
@@ -34,7 +34,7 @@ fn snapshots_are_stored_and_judged() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for (tool, name) in [(&theirs, "theirs"), (&ours, "ours")] {
         let path = folder.path().join(name);
-        let path = path.to_str().context("a path of letters")?;
+        let path = path.to_str().context("path is not UTF-8")?;
         let saved = tool.run(&["snapshot", "save", path], "")?;
         ensure!(saved.success && saved.out.starts_with("Snapshot saved at "), "{name}: {saved:?}");
         let verified = ours.run(&["snapshot", "verify", path], "")?;
@@ -46,14 +46,14 @@ fn snapshots_are_stored_and_judged() -> Result<()> {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&path, &bytes)?;
-    let refused = ours.run(&["snapshot", "verify", path.to_str().context("a path of letters")?], "")?;
+    let refused = ours.run(&["snapshot", "verify", path.to_str().context("path is not UTF-8")?], "")?;
     ensure!(refused.code == Some(1) && refused.errors.len() == 1, "{refused:?}");
     Ok(())
 }
 
-/// A dead member is replaced by commands alone, each of which says beforehand whether it may be done.
+/// Each step is first checked with a dry run.
 #[tokio::test]
-async fn operators_ask_and_act() -> Result<()> {
+async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
     let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (old, through) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -64,7 +64,7 @@ async fn operators_ask_and_act() -> Result<()> {
     ensure!(may.success && may.out.contains("may be stopped: 2 voters would be healthy, 2 are needed"), "{may:?}");
 
     cluster.kill(old)?;
-    eventually("a silent member", async || {
+    eventually("unreachable member", async || {
         let shown = ours.run(&["cluster", "progress"], "")?;
         ensure!(shown.success && shown.out.contains("SILENT"), "{shown:?}");
         Ok(())
@@ -74,7 +74,7 @@ async fn operators_ask_and_act() -> Result<()> {
     ensure!(not.code == Some(1) && not.errors[0].contains("must not be stopped now"), "{not:?}");
     let new = cluster.add(leader, true).await?;
     let new_id = format!("{:x}", cluster.has_started(leader, new).await?);
-    eventually("a learner that is ready", async || {
+    eventually("ready learner", async || {
         let shown = ours.run(&["cluster", "progress"], "")?;
         ensure!(shown.out.lines().any(|line| line.contains(&new_id) && line.contains("ready")), "{shown:?}");
         Ok(())
@@ -89,7 +89,7 @@ async fn operators_ask_and_act() -> Result<()> {
     let endpoint = format!("--endpoints={}", cluster.members[leader].client);
     let drained = ours.run(&[&endpoint, "cluster", "drain"], "")?;
     ensure!(drained.success && drained.out.contains("is ready to be stopped"), "{drained:?}");
-    ensure!(cluster.leader().await? != leader, "another one leads");
+    ensure!(cluster.leader().await? != leader, "leadership did not move");
     let back = ours.run(&[&endpoint, "cluster", "drain", "--undo"], "")?;
     ensure!(back.success && back.out.contains("serves clients again"), "{back:?}");
     let two = format!("{endpoint},{}", cluster.members[through].client);
@@ -99,20 +99,20 @@ async fn operators_ask_and_act() -> Result<()> {
     Ok(())
 }
 
-/// Keys of an etcd come to a Conclave, and changes after them; a key that goes there goes here.
+/// Mirrors existing keys, later puts and deletes from etcd to Conclave.
 #[tokio::test]
-async fn a_mirror_follows() -> Result<()> {
+async fn a_mirror_copies_keys_and_follows_changes() -> Result<()> {
     let (from, to) =
         (Server::start(Kind::Etcd, &Options::default())?, Server::start(Kind::Conclave, &Options::default())?);
     let [source, copy] = [&from, &to].map(|server| Bare::new(server.client).by(conclavectl().expect("it is built")));
     let txn: String = (0..100).map(|n| format!("put a/{n:04} {n}\n")).collect();
-    ensure!(source.run(&["txn"], &format!("\n{txn}\n\n"))?.success, "a hundred keys");
+    ensure!(source.run(&["txn"], &format!("\n{txn}\n\n"))?.success, "cannot write a hundred keys");
     ensure!(source.run(&["put", "b", "elsewhere"], "")?.success);
     let mut mirror = std::process::Command::new(conclavectl()?);
     mirror.args(["--endpoints", &from.client.to_string(), "make-mirror", "--prefix=a/", "--dest-prefix=c/"]);
     let mut mirror = mirror.arg(to.client.to_string()).spawn()?;
     let same = async |wanted: &str| {
-        eventually("the same keys", async || {
+        eventually("matching keys", async || {
             let count = |ctl: &Bare, prefix: &str| ctl.run(&["get", prefix, "--prefix"], "").map(|got| got.out);
             let (theirs, ours) = (count(&source, "a/")?, count(&copy, "c/")?);
             ensure!(theirs.replace("a/", "c/") == ours && ours.contains(wanted), "{theirs} {ours}");
@@ -123,15 +123,15 @@ async fn a_mirror_follows() -> Result<()> {
     same("c/0099").await?;
     ensure!(source.run(&["del", "a/0001"], "")?.success && source.run(&["put", "a/new", "1"], "")?.success);
     same("c/new").await?;
-    ensure!(copy.run(&["get", "b"], "")?.out.is_empty(), "only keys of that prefix");
+    ensure!(copy.run(&["get", "b"], "")?.out.is_empty(), "a key outside the prefix was copied");
     mirror.kill()?;
     mirror.wait()?;
     Ok(())
 }
 
-/// etcdctl and conclavectl find a cluster by the same records.
+/// etcdctl and conclavectl use the same SRV records.
 #[test]
-fn members_that_dns_names() -> Result<()> {
+fn endpoints_are_discovered_through_dns() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let Some(names) = Names::serve(&[("_etcd-client-open", server.client.port())])? else { return Ok(()) };
     let folder = tempfile::tempdir()?;

@@ -1,4 +1,4 @@
-//! The differential test, and the test of the differential test.
+//! Runs the differential test against etcd, and validates the harness.
 
 use std::sync::Mutex;
 
@@ -8,7 +8,7 @@ use conclave_tests::{
     process::{Kind, Options, Server},
 };
 
-/// Each test starts two servers and keeps them busy: one after the other gives clearer failures than all at once.
+/// Each test keeps two servers busy, and running them serially gives clearer failures.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn start(kind: Kind) -> Result<Server> {
@@ -20,20 +20,20 @@ fn seed() -> u64 {
     std::env::var("CONCLAVE_SEED").map_or(1, |seed| seed.parse().expect("CONCLAVE_SEED is a number"))
 }
 
-/// The promise: what etcd answers, Conclave answers. 100,000 operations of a fresh script are `make verify`.
+/// Conclave must return the same responses as etcd.
 #[tokio::test]
 async fn conclave_equals_etcd() -> Result<()> {
     let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Conclave)?);
-    // The script of seed 1 is known to meet everything.
+    // Seed 1 is known to cover every case.
     let complete = seed() == 1;
     run(&Config { urls: [a.url(), b.url()], seed: seed(), ops: 10_000, mutation: None, complete }).await?;
     Ok(())
 }
 
-/// The same of users: who is refused what, and in which words, with authentication on and off.
+/// Compares permission checks and error texts, with authentication on and off.
 #[tokio::test]
-async fn users_have_the_same_rights() -> Result<()> {
+async fn permissions_match_etcd() -> Result<()> {
     let _alone = ONE_AT_A_TIME.lock();
     let options = Options { flags: FLAGS_FOR_USERS.map(String::from).into(), ..Options::default() };
     let (a, b) = (Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?);
@@ -53,14 +53,14 @@ async fn users_have_the_same_rights() -> Result<()> {
         "etcdserver: permission not given",
         "auth: authentication failed, password was given for no password user",
     ] {
-        ensure!(counts.get(met).is_some_and(|count| *count > 1), "{met:?} was hardly met: {counts:#?}");
+        ensure!(counts.get(met).is_some_and(|count| *count > 1), "{met:?} occurred too rarely: {counts:#?}");
     }
     Ok(())
 }
 
-/// The oracle agrees with itself: what the harness calls a difference is one.
+/// Checks that the harness reports no false differences.
 #[tokio::test]
-#[ignore = "long: the oracle against itself, to judge the test"]
+#[ignore = "long: compares etcd with itself to validate the harness"]
 async fn etcd_equals_etcd() -> Result<()> {
     let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Etcd)?);
@@ -68,9 +68,9 @@ async fn etcd_equals_etcd() -> Result<()> {
     Ok(())
 }
 
-/// A harness earns trust by catching what was put in on purpose.
+/// Checks that the harness detects injected differences.
 #[tokio::test]
-#[ignore = "long: planted differences, to judge the test"]
+#[ignore = "long: injects differences to validate the harness"]
 async fn every_planted_mutation_is_found() -> Result<()> {
     let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Etcd)?);
@@ -80,7 +80,7 @@ async fn every_planted_mutation_is_found() -> Result<()> {
         let config = Config { urls, seed: seed() + n, ops: 10_000, mutation: Some(mutation), complete: false };
         match run(&config).await {
             Err(found) if format!("{found:#}").contains(" differ") => {}
-            Err(other) => return Err(other.context(format!("{mutation:?} ended in another way"))),
+            Err(other) => return Err(other.context(format!("{mutation:?} failed for another reason"))),
             Ok(_) => bail!("{mutation:?} was not found"),
         }
     }

@@ -1,5 +1,5 @@
-//! What people do who put Conclave where an etcd was: a link named `etcd`, and their own flags, environment and files. Most of
-//! it is done with the real etcd too, so that a wrong expectation shows.
+//! Runs Conclave through a link named `etcd` with typical flags, variables and files. Most tests also run the real
+//! etcd, to validate their expectations.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ fn owned(args: &[&str]) -> Vec<String> {
     args.iter().map(|arg| (*arg).to_owned()).collect()
 }
 
-/// A key goes in and comes out.
+/// Checks that a key can be written and read.
 fn serves(client: SocketAddr) -> Result<()> {
     let ctl = Bare::new(client);
     assert_eq!(ctl.run(&["put", "a", "1"], "")?.out, "OK\n");
@@ -37,14 +37,14 @@ fn serves(client: SocketAddr) -> Result<()> {
 
 fn stop(mut server: Started) -> Result<Started> {
     let status = server.stop()?;
-    // etcd ends by the signal that asked it to.
+    // etcd exits through the signal that stopped it.
     ensure!(status.success() || status.signal() == Some(15), "{status}\n{}", server.log());
     Ok(server)
 }
 
-/// The line that kubeadm writes into its manifest, with the certificates that it makes; then the probes of the manifest.
+/// Uses the flags, certificates and probes of kubeadm's manifest.
 #[test]
-fn the_start_line_of_kubeadm() -> Result<()> {
+fn kubeadm_flags_and_probes_work() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let node = Kubeadm::new(&program)?;
@@ -60,17 +60,21 @@ fn the_start_line_of_kubeadm() -> Result<()> {
             ctl.says(&["get", "a"], "a\n1\n")?;
             let (version, _) = pki::get(client, "/version", Some(&node.health))?;
             assert!(version.contains("{\"etcdserver\":\"3.7.1\""), "{version}");
-            assert!(pki::get(client, "/version", None).is_err(), "{}: who shows nothing stays out", kind.name());
+            assert!(
+                pki::get(client, "/version", None).is_err(),
+                "{}: a client without a certificate was accepted",
+                kind.name()
+            );
         }
         stop(server)?;
     }
     Ok(())
 }
 
-/// The variables of bitnami's chart, among them some that are not etcd's: those are warned about, and nothing else. Then what its
-/// scripts do with one of them: root's password.
+/// Uses the variables of Bitnami's chart, then sets root's password as its scripts do. Variables unknown to etcd cause
+/// only a warning.
 #[test]
-fn the_environment_of_bitnami() -> Result<()> {
+fn the_bitnami_environment_works() -> Result<()> {
     for kind in BOTH {
         let (program, papers, (client, peer)) = (Program::new(kind)?, Papers::new()?, free_ports()?);
         let mut server = program.start(&[], bitnami(&program.at("data"), &papers, client, peer))?;
@@ -94,9 +98,9 @@ fn the_environment_of_bitnami() -> Result<()> {
     Ok(())
 }
 
-/// One file for both programs, as YAML and as JSON, with the flags and variables beside it that do not count.
+/// Both servers read the same YAML or JSON file and ignore flags and variables.
 #[test]
-fn a_configuration_file() -> Result<()> {
+fn a_config_file_overrides_flags_and_variables() -> Result<()> {
     for kind in BOTH {
         for json in [false, true] {
             let program = Program::new(kind)?;
@@ -132,15 +136,15 @@ fn a_configuration_file() -> Result<()> {
             let members = Bare::new(client).run(&["member", "list"], "")?.out;
             assert!(members.contains(", infra1, "), "{}: {members}", kind.name());
             let stdout = stop(server)?.seen.iter().filter(|(stream, _)| *stream == Stream::Out).count();
-            assert!(stdout > 5, "{}: the log goes where the file says", kind.name());
+            assert!(stdout > 5, "{}: the configured log output was not used", kind.name());
         }
     }
     Ok(())
 }
 
-/// Several outputs at once, lines for people, and a level.
+/// Covers multiple outputs, the console format and the log level.
 #[test]
-fn where_the_log_goes() -> Result<()> {
+fn log_flags_select_outputs_format_and_level() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -152,7 +156,7 @@ fn where_the_log_goes() -> Result<()> {
         let server = stop(server)?;
         for stream in [Stream::Out, Stream::Err] {
             let found = server.seen.iter().find(|(from, line)| *from == stream && line.contains(READY));
-            let (_, line) = found.expect("both have it");
+            let (_, line) = found.expect("both servers log this line");
             assert_eq!(line.split('\t').nth(1), Some("info"), "{}: {line}", kind.name());
         }
         assert!(file_with(&log, READY)?.lines().count() > 5);
@@ -166,9 +170,9 @@ fn where_the_log_goes() -> Result<()> {
     Ok(())
 }
 
-/// A log file of more than the given size is set aside, under lumberjack's name.
+/// Rotated files use lumberjack's naming scheme.
 #[test]
-fn rotation() -> Result<()> {
+fn a_full_log_file_is_rotated() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -195,9 +199,9 @@ fn rotation() -> Result<()> {
     Ok(())
 }
 
-/// With limits that everything passes, what is slow is told; and how long calls take, if it is wanted.
+/// Uses thresholds that every request exceeds, and also checks the optional latency histograms.
 #[test]
-fn what_is_slow() -> Result<()> {
+fn slow_requests_are_logged() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         for (metrics, limit) in [("basic", "1h"), ("extensive", "1ns")] {
@@ -222,14 +226,14 @@ fn what_is_slow() -> Result<()> {
     Ok(())
 }
 
-/// Tools read the version by its lines.
+/// Tools parse the version output line by line.
 #[test]
-fn version_and_help() -> Result<()> {
+fn version_and_help_match_etcd() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let run = |flag: &str| -> Result<_> {
             let mut command: Command = program.command();
-            // Neither is asked for anything by its environment.
+            // Neither flag reads the environment.
             command.arg(flag).env("ETCD_CONFIG_FILE", "/none");
             let ended = run_to_end(command)?;
             ensure!(ended.status.success(), "{flag}: {ended:?}");
@@ -239,19 +243,23 @@ fn version_and_help() -> Result<()> {
         let names: Vec<&str> = version.lines().filter_map(|line| line.split(": ").next()).collect();
         assert_eq!(names, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"], "{}", kind.name());
         assert!(version.starts_with("etcd Version: 3.7.1\n"));
-        assert!(run("--help")?.contains("--listen-client-http-urls"), "{}: all flags under this name", kind.name());
+        assert!(
+            run("--help")?.contains("--listen-client-http-urls"),
+            "{}: help must list all flags under this name",
+            kind.name()
+        );
     }
     Ok(())
 }
 
-/// Two of three members are lost for ever. The last one goes on alone, with everything that it had, and the flag may stay.
+/// After losing two of three members, the survivor continues with all its data. The flag can stay set.
 #[test]
-fn the_last_member_makes_a_new_cluster() -> Result<()> {
+fn force_new_cluster_keeps_the_survivors_data() -> Result<()> {
     for kind in BOTH {
         let mut cluster = Cluster::start(kind, 3, 7)?;
         serves(cluster.members[0].client)?;
-        // Whoever stays must have what was acknowledged, and etcd forgets what it does not know to be committed: it writes that
-        // with the next entry, until then it is in its memory only.
+        // etcd discards entries that it does not know to be committed, and persists the commit index only with the next
+        // entry.
         let left = cluster.members[1].client;
         assert_eq!(Bare::new(left).run(&["get", "a"], "")?.out, "a\n1\n");
         assert!(Bare::new(cluster.members[0].client).run(&["put", "b", "2"], "")?.success);
@@ -272,9 +280,9 @@ fn the_last_member_makes_a_new_cluster() -> Result<()> {
     Ok(())
 }
 
-/// The log on a disk of its own, memory that stays, and no wait for the disk: the member serves, and says what it was told.
+/// Covers a separate log directory, locked memory and disabled fsync.
 #[test]
-fn disk_and_memory() -> Result<()> {
+fn disk_and_memory_flags_take_effect() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -285,7 +293,7 @@ fn disk_and_memory() -> Result<()> {
         let mut server = program.start(&args, [])?;
         server.until(READY)?;
         serves(client)?;
-        assert!(fs::read_dir(&wal)?.count() > 0, "{}: the log is there", kind.name());
+        assert!(fs::read_dir(&wal)?.count() > 0, "{}: the log directory is empty", kind.name());
         let log = stop(server)?.log();
         assert!(kind == Kind::Etcd || log.contains("LOSES ACKNOWLEDGED WRITES"), "{log}");
         let mut server = program.start(&args, [])?;
@@ -302,15 +310,15 @@ fn disk_and_memory() -> Result<()> {
             let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).unwrap_or_default();
             assert!(!locked.trim().starts_with("0 "), "{status}");
         }
-        // Where nobody may lock so much, it says how to allow it.
+        // If the memory lock limit is too low, the error explains how to raise it.
         Err(_) => assert!(server.log().contains("--memory-mlock: cannot lock the memory"), "{}", server.log()),
     }
     Ok(())
 }
 
-/// What a browser is told, and who is turned away by name: head by head as etcd has it.
+/// Compares CORS and host allowlist responses header by header.
 #[test]
-fn browsers() -> Result<()> {
+fn cors_and_host_checks_match_etcd() -> Result<()> {
     let mut heads = Vec::new();
     for kind in BOTH {
         let program = Program::new(kind)?;
@@ -346,9 +354,9 @@ fn browsers() -> Result<()> {
     Ok(())
 }
 
-/// Three members that know nothing but a token find each other in an etcd, and a fourth is turned away.
+/// Three members with only a token find each other through an etcd, and a fourth is rejected.
 #[test]
-fn discovery_by_a_registry() -> Result<()> {
+fn members_bootstrap_through_a_discovery_cluster() -> Result<()> {
     let registry = Program::new(Kind::Etcd)?;
     let (endpoint, peer) = free_ports()?;
     let mut serving = registry.start(&basic_flags(&registry.at("data"), endpoint, peer), [])?;
@@ -373,7 +381,7 @@ fn discovery_by_a_registry() -> Result<()> {
         if number == 3 {
             server.until("discovery: cluster is full")?;
         } else {
-            // They come one after the other, so that the fourth is the fourth.
+            // Start them in order, so that the last one is the one rejected.
             server.until("register member itself successfully")?;
             members.push((program, client, server));
         }
@@ -387,9 +395,8 @@ fn discovery_by_a_registry() -> Result<()> {
     Ok(())
 }
 
-/// Profiles are there only for who asks for them.
 #[test]
-fn profiles() -> Result<()> {
+fn profiling_is_off_unless_enabled() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -406,9 +413,8 @@ fn profiles() -> Result<()> {
     Ok(())
 }
 
-/// What a request may hold, as the flags say, with etcd's answers.
 #[test]
-fn limits_of_requests() -> Result<()> {
+fn request_limits_match_etcd() -> Result<()> {
     let mut answers = Vec::new();
     for kind in BOTH {
         let program = Program::new(kind)?;
@@ -441,9 +447,9 @@ fn limits_of_requests() -> Result<()> {
     Ok(())
 }
 
-/// Two members on one port, as the kernel allows it to those that both ask for it.
+/// The kernel allows this when both members request it.
 #[test]
-fn a_port_that_is_shared() -> Result<()> {
+fn two_members_can_share_a_port() -> Result<()> {
     for kind in BOTH {
         let (client, _) = free_ports()?;
         let mut running = Vec::new();
@@ -460,9 +466,9 @@ fn a_port_that_is_shared() -> Result<()> {
     Ok(())
 }
 
-/// Both programs find the same cluster in DNS, and have the same ids in it.
+/// Both servers find the same cluster and derive the same IDs.
 #[test]
-fn discovery_by_dns() -> Result<()> {
+fn dns_discovery_matches_etcd() -> Result<()> {
     let (client, peer) = free_ports()?;
     let Some(names) = Names::serve(&[("_etcd-server", peer.port())])? else { return Ok(()) };
     let mut lists = Vec::new();
@@ -503,9 +509,9 @@ fn every_flag_in_etcds_help_is_in_the_reference() -> Result<()> {
     Ok(())
 }
 
-/// HTTP on a port of its own, and gRPC alone on the other.
+/// The other port then serves only gRPC.
 #[test]
-fn http_apart_from_grpc() -> Result<()> {
+fn http_can_use_a_separate_port() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let ((client, peer), (http, _)) = (free_ports()?, free_ports()?);
@@ -516,7 +522,7 @@ fn http_apart_from_grpc() -> Result<()> {
         serves(client)?;
         let (head, body) = soon(|| get(http, "/health"))?;
         assert!(head.starts_with("HTTP/1.1 200") && body.contains("true"), "{}: {head}", kind.name());
-        // etcd hangs up where there is no HTTP.
+        // etcd closes HTTP connections on the gRPC port.
         let answer = get(client, "/health").map(|(head, _)| head);
         assert!(!answer.is_ok_and(|head| head.starts_with("HTTP/1.1 200")), "{}", kind.name());
         let put = Bare::new(http).run(&["put", "a", "2", "--command-timeout=1s"], "")?;

@@ -1,4 +1,4 @@
-//! Every error that etcd's services answer with: its code and text are etcd's, and it is known where it shows.
+//! Checks that every etcd error has etcd's code and text, and is either tested or explained.
 
 use std::{collections::BTreeSet, fs, process::Command};
 
@@ -14,7 +14,7 @@ use conclave_tests::{
 };
 use tonic::{Response, Status, metadata::AsciiMetadataValue};
 
-/// Errors whose causes take more than one member, or time; and a file that meets each.
+/// Errors that need several members or elapsed time, each with a file that tests it.
 const ELSEWHERE: &[(Error, &str)] = &[
     (Error::MemberExist, "server/src/state/testscripts/members"),
     (Error::MemberNotEnoughStarted, "server/src/state/testscripts/members"),
@@ -32,16 +32,16 @@ const ELSEWHERE: &[(Error, &str)] = &[
 
 const AUTH: &str = "authorisation is being built";
 
-/// Errors of etcd that no test can meet here, and why.
+/// etcd errors that no test here can trigger, with the reason.
 const NEVER: &[(Error, &str)] = &[
     (Error::WatchCanceled, "a watch stream ends with the reason, or with its connection"),
-    (Error::ClusterIDMismatch, "of etcd's peer protocol, which is not spoken"),
-    (Error::LeaderChanged, "a read that meets a change of leader is asked again"),
-    (Error::TimeoutWaitAppliedIndex, "who waits for an index to be applied is told of a time-out like all others"),
-    (Error::DeadlineExceeded, "a deadline is the client's, and told without a name before it"),
-    (Error::Canceled, "its client has gone, and hears nothing"),
-    (Error::ClusterVersionUnavailable, "for a moment at the first start of a cluster, before it says that it is ready"),
-    (Error::NoInflightDowngrade, "etcd notes it in its log, and answers as if there had been one"),
+    (Error::ClusterIDMismatch, "belongs to etcd's peer protocol, which Conclave does not use"),
+    (Error::LeaderChanged, "a read is retried after a leader change"),
+    (Error::TimeoutWaitAppliedIndex, "waiting for an applied index returns the ordinary timeout"),
+    (Error::DeadlineExceeded, "deadlines are the client's and are reported without a prefix"),
+    (Error::Canceled, "the client has disconnected and gets no response"),
+    (Error::ClusterVersionUnavailable, "occurs only briefly at bootstrap, before the member is ready"),
+    (Error::NoInflightDowngrade, "etcd only logs it and returns success"),
     (Error::RootUserNotExist, AUTH),
     (Error::RootRoleNotExist, AUTH),
     (Error::UserAlreadyExist, AUTH),
@@ -67,7 +67,7 @@ struct EtcdError {
     text: String,
 }
 
-/// The table as etcd's own package has it.
+/// Returns the error table from etcd's own package.
 fn table() -> Result<Vec<EtcdError>> {
     let output = Command::new(peers()?.join("descriptors")).arg("errors").output()?;
     let lines = String::from_utf8(output.stdout)?;
@@ -79,7 +79,7 @@ fn table() -> Result<Vec<EtcdError>> {
     lines.lines().map(|line| parse(line).with_context(|| line.to_owned())).collect()
 }
 
-/// Two reach the wire without their code: etcd's table of errors holds the client's form of them.
+/// These two are sent without their code, because etcd's table holds their client-side form.
 const WITHOUT_CODE: [&str; 2] = ["MemberNotEnoughStarted", "RequestTooManyRequests"];
 
 #[test]
@@ -95,7 +95,7 @@ fn all_of_etcds_errors_have_their_code_and_text() -> Result<()> {
     Ok(())
 }
 
-/// Calls to one member, each of which ends in an error.
+/// Makes failing calls to one member and returns the errors.
 async fn provoke(server: &Server) -> Result<Vec<Status>> {
     let mut client = Client::connect(&server.url()).await?;
     let mut errors = Vec::new();
@@ -154,7 +154,7 @@ async fn keys(client: &mut Client, errors: &mut Vec<Status>) -> Result<()> {
     Ok(())
 }
 
-/// What an alarm of another member refuses here.
+/// Collects the errors caused by another member's alarm.
 async fn alarms(client: &mut Client, errors: &mut Vec<Status>) -> Result<()> {
     for alarm in [pb::AlarmType::Nospace, pb::AlarmType::Corrupt] {
         let alarm = |action: AlarmAction| pb::AlarmRequest { action: action.into(), member_id: 7, alarm: alarm.into() };
@@ -167,7 +167,7 @@ async fn alarms(client: &mut Client, errors: &mut Vec<Status>) -> Result<()> {
 
 async fn members(client: &mut Client, errors: &mut Vec<Status>) -> Result<()> {
     let member = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner().members;
-    let only = member.into_iter().next().context("a member")?;
+    let only = member.into_iter().next().context("no member")?;
     let learner = |url: &str| pb::MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: true };
     fails! { errors,
         client.cluster.member_add(learner(&only.peer_ur_ls[0]));
@@ -177,7 +177,7 @@ async fn members(client: &mut Client, errors: &mut Vec<Status>) -> Result<()> {
         client.maintenance.move_leader(pb::MoveLeaderRequest { target_id: 7 });
     }
     let added = client.cluster.member_add(learner("http://127.0.0.1:1")).await?.into_inner();
-    let id = added.member.context("the new member")?.id;
+    let id = added.member.context("the response has no member")?.id;
     fails! { errors,
         client.cluster.member_add(learner("http://127.0.0.1:2"));
         client.cluster.member_promote(pb::MemberPromoteRequest { id });
@@ -201,9 +201,9 @@ async fn downgrades(client: &mut Client, errors: &mut Vec<Status>) -> Result<()>
     Ok(())
 }
 
-/// What can be met by asking one member is met here and answered alike; the rest is met elsewhere, or never.
+/// Errors that one member can return are compared here. All others must be in `ELSEWHERE` or `NEVER`.
 #[tokio::test]
-async fn each_error_is_met_or_has_a_reason() -> Result<()> {
+async fn each_error_is_triggered_or_explained() -> Result<()> {
     let mut all = Vec::new();
     for kind in [Kind::Etcd, Kind::Conclave] {
         let server = Server::start(kind, &Options::default())?;
@@ -218,7 +218,7 @@ async fn each_error_is_met_or_has_a_reason() -> Result<()> {
         let is = |(error, _): &&(Error, &str)| error.text() == theirs.text;
         let (elsewhere, never) = (ELSEWHERE.iter().find(is), NEVER.iter().find(is));
         let places = usize::from(met.contains(&theirs.text)) + elsewhere.iter().count() + never.iter().count();
-        ensure!(places == 1, "{} is met in {places} ways", theirs.name);
+        ensure!(places == 1, "{} is accounted for {places} times", theirs.name);
         if let Some((error, path)) = elsewhere {
             let file = fs::read_to_string(root().join(path))?;
             let short = theirs.text.trim_start_matches("etcdserver: ");

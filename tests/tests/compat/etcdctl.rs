@@ -1,4 +1,4 @@
-//! The real `etcdctl` cannot tell the two servers apart: same output in every format, same errors, same exit codes.
+//! Checks that the real `etcdctl` gives the same output, errors and exit codes for both servers.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use conclave_tests::{
     process::{Kind, Options, Server},
 };
 
-/// Commands that answer from the store or change it. Each is run in every format, against both servers in step.
+/// Commands that read or change the store. Each runs in every format against both servers.
 const COMMANDS: &[&str] = &[
     "put greeting hello",
     "put greeting hallo --prev-kv",
@@ -59,7 +59,7 @@ const COMMANDS: &[&str] = &[
     "member list",
 ];
 
-/// What says sizes, times and indexes, which may differ: numbers are left out of the comparison.
+/// Commands that print sizes, times or indexes. Their numbers are not compared.
 const LOOSE: &[&str] = &["endpoint status", "endpoint health", "endpoint status --cluster", "version"];
 
 const TXNS: &[(&str, &str)] = &[
@@ -105,7 +105,7 @@ async fn commands(pair: &Pair) -> Result<()> {
     for command in COMMANDS {
         for format in FORMATS {
             let format = format!("--write-out={format}");
-            // Members carry ids and addresses; of what leases answer, etcdctl prints the header alone.
+            // Members have server-specific IDs and addresses. For lease responses, etcdctl prints only the header.
             let own = *command == "member list" || command.starts_with("lease ");
             if !(own && format.ends_with("protobuf")) {
                 pair.same(&split(command, &format), "")?;
@@ -127,12 +127,12 @@ async fn commands(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
-/// A lease from grant to revoke. Ids are the server's choice and times pass, so both are left out of the comparison.
+/// Compares a lease from grant to revoke, ignoring IDs and times.
 async fn leases(pair: &mut Pair) -> Result<()> {
     let mut both = Vec::new();
     for ctl in &mut pair.ctls {
         let granted = ctl.run(&["lease", "grant", "600"], "")?;
-        let id = granted.out.split(' ').nth(1).context("an id")?.to_owned();
+        let id = granted.out.split(' ').nth(1).context("missing ID")?.to_owned();
         ctl.name_lease(i64::from_str_radix(&id, 16)?);
         let mut shown = vec![granted, ctl.run(&["put", "leased", "x", &format!("--lease={id}")], "")?];
         for format in FORMATS.iter().filter(|format| **format != "protobuf") {
@@ -154,7 +154,7 @@ async fn leases(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-/// Text without words that are hexadecimal numbers, of which nothing but digits and `a` to `f` is left.
+/// Removes hexadecimal IDs from text whose digits are already masked.
 fn without_ids(text: &str) -> String {
     let is_id = |word: &str| !word.is_empty() && word.chars().all(|c| "#abcdef".contains(c)) && word.contains('#');
     let separators = |c: char| !(c.is_alphanumeric() || c == '#');
@@ -166,7 +166,7 @@ fn without_ids(text: &str) -> String {
         .collect()
 }
 
-/// With history: everything from revision 2 on, to the end that a last put marks.
+/// Watches from revision 2 up to a final marker put.
 async fn watch_history(pair: &mut Pair) -> Result<()> {
     pair.same(&["put", "watched/end", "the end"], "")?;
     for extra in [vec![], vec!["--prev-kv"], vec!["--write-out=fields"]] {
@@ -183,7 +183,7 @@ async fn watch_history(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-/// Without history: only what is put after the watch is there, which a probe tells.
+/// Watches new events only. Probe puts detect when the watch is active.
 async fn watch_live(pair: &mut Pair) -> Result<()> {
     let mut all = Vec::new();
     for ctl in &mut pair.ctls {
@@ -196,7 +196,7 @@ async fn watch_live(pair: &mut Pair) -> Result<()> {
         while follow.lines.recv_timeout(Duration::from_millis(20)).is_err() {
             put("live/probe", "probe").await?;
             probes += 1;
-            ensure!(probes < 5_000, "a watch without history sees nothing");
+            ensure!(probes < 5_000, "the live watch received no event");
         }
         put("live/a", "1").await?;
         put("live/b", "2").await?;
@@ -213,7 +213,7 @@ async fn watch_live(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-/// Last, because the past is gone after it.
+/// Runs last, because it discards history.
 async fn compaction(pair: &Pair) -> Result<()> {
     pair.same(&["compaction", "5"], "")?;
     pair.same(&["compaction", "5"], "")?;
@@ -239,12 +239,12 @@ async fn whole(second: Kind) -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "long: the oracle against itself, to judge the test"]
+#[ignore = "long: compares etcd with itself to validate the harness"]
 async fn etcd_and_etcd_print_the_same() -> Result<()> {
     whole(Kind::Etcd).await
 }
 
 #[tokio::test]
-async fn etcdctl_cannot_tell_conclave_from_etcd() -> Result<()> {
+async fn etcdctl_prints_the_same_for_conclave_and_etcd() -> Result<()> {
     whole(Kind::Conclave).await
 }

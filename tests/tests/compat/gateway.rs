@@ -1,4 +1,4 @@
-//! The JSON gateway beside etcd's: the same requests over plain HTTP to both, and status, head and every field compared.
+//! Sends the same HTTP requests to both JSON gateways and compares status, headers and every field.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use tokio_tungstenite::{
 
 const BOTH: [Kind; 2] = [Kind::Etcd, Kind::Conclave];
 
-/// What differs between two members that did the same.
+/// Fields that differ between equivalent members.
 const BY_NATURE: &[&str] = &[
     "cluster_id",
     "member_id",
@@ -40,10 +40,10 @@ const BY_NATURE: &[&str] = &[
     "clientURLs",
 ];
 
-/// What the server chooses, where the request leaves it to it.
+/// Fields that the server chooses if the request omits them.
 const CHOSEN: &[&str] = &["ID", "key", "lease"];
 
-/// Only the type is left of what differs by nature.
+/// Reduces the ignored fields to their type.
 fn plain(value: Value, but: &[&str]) -> Value {
     match value {
         Value::Object(fields) => {
@@ -63,7 +63,7 @@ fn plain(value: Value, but: &[&str]) -> Value {
     }
 }
 
-/// A server of each kind, asked the same.
+/// An etcd and a Conclave server that get the same requests.
 struct Pair([Server; 2]);
 
 impl Pair {
@@ -72,7 +72,7 @@ impl Pair {
         Ok(Self([Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?]))
     }
 
-    /// Status, telling parts of the head, and all values of the body, which must be equal but for these fields.
+    /// Compares the status, relevant headers and body, ignoring the fields in `but`.
     fn alike_but(&self, but: &[&str], path: &str, headers: &[[&str; 2]; 2], body: &str) -> Result<Vec<Value>> {
         let mut answers = Vec::new();
         for (server, [name, value]) in self.0.iter().zip(headers) {
@@ -95,11 +95,11 @@ impl Pair {
 
     fn alike(&self, path: &str, body: &str) -> Result<Value> {
         let values = self.alike_but(BY_NATURE, path, &[["", ""]; 2], body)?;
-        values.into_iter().next().with_context(|| format!("{path} has no answer"))
+        values.into_iter().next().with_context(|| format!("{path} returned no value"))
     }
 }
 
-/// The parts of a head that tell something of the body.
+/// Returns the headers that describe the body.
 fn telling<S>(answer: &Answer<S>) -> Vec<String> {
     let tells = |line: &&String| {
         ["content-type:", "www-authenticate:", "grpc-", "trailer"].iter().any(|start| line.starts_with(start))
@@ -113,28 +113,28 @@ fn base64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// Not answered to the end, or for nobody, without something to ask for.
+/// Bodies for routes that cannot be compared with an empty request.
 const BODIES: &[(&str, &str)] = &[
     ("/v3/election/leader", r#"{"name": "bm9ib2R5"}"#),
-    // "lock", in a line of its own.
+    // The name "lock" has its own wait queue.
     ("/v3/lock/lock", r#"{"name": "bG9jaw=="}"#),
-    // At revision 0 etcd remembers a hash that it then takes for the present one's.
+    // After a compaction at revision 0, etcd mistakes a cached hash for the current one.
     ("/v3/kv/compaction", r#"{"revision": 1}"#),
     ("/v3/cluster/member/update", r#"{"ID": 1, "peerURLs": ["http://127.0.0.1:1"]}"#),
 ];
-/// These go on until their client has enough; `streams` reads them line by line.
+/// These routes stream until the client disconnects, so they are tested separately.
 const ENDLESS: [&str; 3] = ["/v3/watch", "/v3/election/observe", "/v3/maintenance/snapshot"];
 
-/// The list that the server's own test holds its table to is etcd's, and whatever stands there is answered as by etcd.
+/// Also checks that the golden route list used by the server's unit test equals etcd's.
 #[test]
-fn every_route() -> Result<()> {
+fn every_route_matches_etcd() -> Result<()> {
     let printed = Command::new(peers()?.join("descriptors")).arg("routes").output()?;
     let routes = String::from_utf8(printed.stdout)?;
     ensure!(fs::read_to_string(root().join("server/src/gateway/golden/routes"))? == routes, "etcd has:\n{routes}");
     let pair = Pair::start(&[])?;
     let but = [BY_NATURE, CHOSEN].concat();
     for line in routes.lines() {
-        let (path, _) = line.split_once(' ').context("path and method")?;
+        let (path, _) = line.split_once(' ').context("expected a path and a method")?;
         if !ENDLESS.contains(&path) {
             let body = BODIES.iter().find(|(of, _)| *of == path).map_or("{}", |(_, body)| body);
             pair.alike_but(&but, path, &[["", ""]; 2], body)?;
@@ -144,7 +144,7 @@ fn every_route() -> Result<()> {
 }
 
 #[test]
-fn keys_and_leases() -> Result<()> {
+fn key_and_lease_responses_match_etcd() -> Result<()> {
     let pair = Pair::start(&[])?;
     let (a, b, value) = (base64("a"), base64("b"), base64("\u{1}\u{2} ünder"));
     let put = format!(r#"{{"key": "{a}", "value": "{value}", "lease": "77"}}"#);
@@ -178,17 +178,16 @@ fn keys_and_leases() -> Result<()> {
         ("/v3/lease/revoke", r#"{"ID": 77}"#),
         ("/v3/maintenance/status", "{}"),
     ] {
-        // One has counted down by a second, or not yet.
+        // The remaining TTLs may differ by a second.
         let but = if path.ends_with("timetolive") { [BY_NATURE, &["TTL"]].concat() } else { BY_NATURE.to_vec() };
         pair.alike_but(&but, path, &[["", ""]; 2], body)?;
     }
     Ok(())
 }
 
-/// What stands there can be read, or is refused alike. The texts about bodies that cannot be read are Go's and change with each
-/// build of etcd, on purpose.
+/// Parse error texts are not compared, because Go's protobuf deliberately varies them between builds.
 #[test]
-fn bad_requests() -> Result<()> {
+fn bad_requests_fail_as_in_etcd() -> Result<()> {
     let pair = Pair::start(&[])?;
     let nothing = [["", ""]; 2];
     for body in [
@@ -245,9 +244,9 @@ fn bad_requests() -> Result<()> {
     Ok(())
 }
 
-/// Below the limit, above it, above what gRPC takes, and above what a gateway reads: that is refused as well, in words of ours.
+/// Covers sizes below and above the request, gRPC and gateway limits. The last has a Conclave-specific message.
 #[test]
-fn sizes() -> Result<()> {
+fn size_limits_match_etcd() -> Result<()> {
     let pair = Pair::start(&["--max-request-bytes=100000"])?;
     for size in [99_000, 100_000, 700_000] {
         let body = format!(r#"{{"key": "YQ==", "value": "{}"}}"#, STANDARD.encode(vec![b'x'; size]));
@@ -263,7 +262,7 @@ fn sizes() -> Result<()> {
 fn token(server: &Server, user: &str) -> Result<String> {
     let body = format!(r#"{{"name": "{user}", "password": "pw"}}"#);
     let answer = post(server.client, "/v3/auth/authenticate", &[], &body)?.value()?;
-    Ok(answer["token"].as_str().with_context(|| format!("a token in {answer}"))?.to_owned())
+    Ok(answer["token"].as_str().with_context(|| format!("no token in {answer}"))?.to_owned())
 }
 
 /// Root, and a user who may write one key. The last step turns authentication on.
@@ -279,7 +278,7 @@ const USERS: [(&str, &str); 8] = [
 ];
 
 #[test]
-fn users() -> Result<()> {
+fn authentication_matches_etcd() -> Result<()> {
     let pair = Pair::start(&["--bcrypt-cost=4"])?;
     for (path, body) in USERS {
         pair.alike(path, body)?;
@@ -295,7 +294,7 @@ fn users() -> Result<()> {
         ("Authorization", &bearer),
         ("Authorization", &["nonsense".to_owned(), "nonsense".to_owned()]),
         ("Grpc-Metadata-Token", &alice),
-        // Nobody is who only says so, nor by what a browser sends by itself.
+        // Other headers, and cookies that a browser sends automatically, do not authenticate.
         ("Token", &root),
         ("Cookie", &cookie),
     ] {
@@ -310,21 +309,21 @@ fn users() -> Result<()> {
             pair.alike_but(&[BY_NATURE, &["ID"]].concat(), path, &headers, body).context(header)?;
         }
     }
-    // A stream that is refused at once has a status, and its reason in its first line.
+    // A stream rejected at the start has an error status, with the reason in its first line.
     pair.alike("/v3/maintenance/snapshot", "{}")?;
     pair.alike("/v3/lease/keepalive", r#"{"ID": 5}"#)?;
     Ok(())
 }
 
-/// The lines of a stream as they come, each before the next thing is done.
+/// Reads each line before making the next change.
 #[test]
-fn streams() -> Result<()> {
+fn streams_match_etcd() -> Result<()> {
     let mut all = Vec::new();
     for kind in BOTH {
         let server = Server::start(kind, &Options::default())?;
         let call = |path: &str, body: &str| post(server.client, path, &[], body)?.value();
         let mut lines = Vec::new();
-        // Two watchers, one of which also hears what was before the change.
+        // Two watchers, one with previous values.
         let create = r#"{"create_request": {"key": "YQ==", "range_end": "Yg=="}}
             {"create_request": {"key": "YQ==", "prev_kv": true, "watch_id": "7"}}"#;
         let mut watch = post(server.client, "/v3/watch", &[], create)?;
@@ -336,11 +335,11 @@ fn streams() -> Result<()> {
             ("/v3/kv/deleterange", r#"{"key": "YQ=="}"#),
         ] {
             call(path, body)?;
-            // Of one change the watchers hear in any order.
+            // The watchers receive a change in any order.
             let heard = if body.contains("YWI=") { 1 } else { 2 };
             let mut events = Vec::new();
             for _ in 0..heard {
-                events.push(watch.line()?.context("an event")?);
+                events.push(watch.line()?.context("watch event")?);
             }
             events.sort_by_key(|event| event["result"]["watch_id"].to_string());
             lines.extend(events);
@@ -350,7 +349,7 @@ fn streams() -> Result<()> {
         let mut observe = post(server.client, "/v3/election/observe", &[], r#"{"name": "ZQ=="}"#)?;
         lines.push(observe.line()?.context("a leader")?);
         let mut snapshot = post(server.client, "/v3/maintenance/snapshot", &[], "{}")?;
-        let first = snapshot.line()?.context("a chunk")?;
+        let first = snapshot.line()?.context("no chunk")?;
         ensure!(first["result"]["blob"].as_str().is_some_and(|blob| blob.len() > 100), "{first}");
         while snapshot.line()?.is_some() {}
         all.push(lines.into_iter().map(|line| plain(line, BY_NATURE)).collect::<Vec<_>>());
@@ -369,19 +368,19 @@ async fn socket(server: &Server, path: &str, headers: &[(&'static str, &str)]) -
     Ok(client_async(request, tokio::net::TcpStream::connect(server.client).await?).await?.0)
 }
 
-/// The next message; nothing at the end.
+/// Returns the next message, or `None` at the end.
 async fn hear(socket: &mut Socket) -> Result<Option<Value>> {
     match socket.next().await {
         Some(Ok(Message::Text(text))) => Ok(Some(serde_json::from_str(&text)?)),
-        // etcd does not say goodbye.
+        // etcd sends no close frame.
         None | Some(Ok(Message::Close(_)) | Err(_)) => Ok(None),
         Some(Ok(other)) => anyhow::bail!("{other:?}"),
     }
 }
 
-/// Who speaks while he listens.
+/// Covers bidirectional streams.
 #[tokio::test]
-async fn web_sockets() -> Result<()> {
+async fn web_sockets_match_etcd() -> Result<()> {
     let mut all = Vec::new();
     for kind in BOTH {
         let server = Server::start(kind, &Options::default())?;
@@ -389,7 +388,7 @@ async fn web_sockets() -> Result<()> {
         let mut watch = socket(&server, "/v3/watch", &[]).await?;
         for (said, put) in [
             (r#"{"create_request": {"key": "YQ=="}}"#, true),
-            // In two pieces.
+            // One request split over two messages.
             (r#"{"create_request": "#, false),
             (r#"{"key": "Yg==", "watch_id": "7"}}"#, false),
             (r#"{"cancel_request": {"watch_id": "7"}}"#, true),
@@ -417,9 +416,9 @@ async fn web_sockets() -> Result<()> {
     Ok(())
 }
 
-/// They ask once, for which etcd waits until they are gone.
+/// Not compared with etcd, which responds to unary calls only after the client closes.
 #[tokio::test]
-async fn web_sockets_of_users_and_pages() -> Result<()> {
+async fn web_sockets_check_tokens_and_origins() -> Result<()> {
     let flags = ["--bcrypt-cost=4", "--cors=https://here"].map(str::to_owned).to_vec();
     let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
     for (path, body) in USERS {
@@ -435,18 +434,18 @@ async fn web_sockets_of_users_and_pages() -> Result<()> {
     ] {
         let mut asked = socket(&server, "/v3/kv/range", headers).await?;
         asked.send(Message::text(format!(r#"{{"key": "{key}"}}"#))).await?;
-        let (answer, end) = (hear(&mut asked).await?.context("an answer")?, hear(&mut asked).await?);
+        let (answer, end) = (hear(&mut asked).await?.context("no response")?, hear(&mut asked).await?);
         ensure!(end.is_none(), "{end:?}");
         ensure!(answer["code"].is_null() == is_allowed, "{headers:?} {key}: {answer}");
     }
     let refused = socket(&server, "/v3/kv/range", &[("origin", "https://elsewhere")]).await;
-    ensure!(refused.is_err_and(|error| format!("{error:#}").contains("403")), "a page from elsewhere is let in");
+    ensure!(refused.is_err_and(|error| format!("{error:#}").contains("403")), "a foreign origin was accepted");
     Ok(())
 }
 
-/// CVE-2018-1098: a browser sends what any page asks it to, as long as it looks like a form, and only keeps the answer from it.
+/// CVE-2018-1098: a browser sends form-like requests from any page, and hides only the response.
 #[test]
-fn posts_of_pages() -> Result<()> {
+fn cross_origin_posts_are_rejected() -> Result<()> {
     let server =
         Server::start(Kind::Conclave, &Options { flags: vec!["--cors=https://here".into()], ..Options::default() })?;
     let form = ("content-type", "text/plain");
@@ -455,16 +454,15 @@ fn posts_of_pages() -> Result<()> {
     {
         let answer = post(server.client, "/v3/kv/put", &[form, ("origin", origin)], r#"{"key": "YQ=="}"#)?;
         ensure!(answer.status == status, "{origin}: {}", answer.status);
-        // Who is no page says nothing of the kind.
+        // Non-browser clients send no Origin header.
         let found = post(server.client, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?.value()?;
         ensure!(found["count"].as_str() == count, "{origin}: {found}");
     }
     Ok(())
 }
 
-/// Requests that are no WebSocket's, though they say so.
 #[test]
-fn handshakes_of_web_sockets() -> Result<()> {
+fn invalid_web_socket_handshakes_fail_as_in_etcd() -> Result<()> {
     let pair = Pair::start(&[])?;
     let wanted = [("Connection", "x, Upgrade"), ("Upgrade", "WebSocket")];
     let (key, version) = (("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ=="), ("Sec-WebSocket-Version", "13"));
@@ -486,10 +484,10 @@ fn handshakes_of_web_sockets() -> Result<()> {
     Ok(())
 }
 
-/// CVE-2018-16886: etcd took the gateway's own certificate for its client's. Who shows one with a name is turned away, and what
-/// it would be allowed to do by itself does not matter.
+/// CVE-2018-16886: etcd mistook the gateway's certificate for the client's. A certificate with a common name is
+/// rejected, regardless of that user's permissions.
 #[test]
-fn a_certificate_is_nobody() -> Result<()> {
+fn certificates_do_not_authenticate_gateway_calls() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let root = authority.issue("root", &Wish { common_name: "root", ..Wish::default() })?;
@@ -508,7 +506,8 @@ fn a_certificate_is_nobody() -> Result<()> {
             let answer = ask(pki::open(client, Some(shown))?, "POST", path, headers, body)?;
             Ok((answer.status, answer.text()?))
         };
-        // Every library sends it, and by it etcd knows its gateway: without it the call is the server certificate's, here root's.
+        // etcd recognizes gateway calls by the Accept header. Without it, etcd uses the server certificate's user, here
+        // root.
         let call = |path: &str, body: &str, shown| call_with(&[("Accept", "*/*")], path, body, shown);
         for (path, body) in USERS {
             let (status, answer) = call(path, body, &root)?;
@@ -517,7 +516,10 @@ fn a_certificate_is_nobody() -> Result<()> {
         let put = r#"{"key": "YQ==", "value": "YQ=="}"#;
         let refused = [call("/v3/kv/put", put, &root)?, call("/v3/kv/put", put, &nameless)?];
         if kind == Kind::Conclave {
-            ensure!(call_with(&[], "/v3/kv/put", put, &nameless)? == refused[1], "who sends no Accept is nobody, too");
+            ensure!(
+                call_with(&[], "/v3/kv/put", put, &nameless)? == refused[1],
+                "a request without Accept must also be anonymous"
+            );
         }
         all.push(refused.map(|(status, text)| (status, text.replace(' ', ""))));
     }
@@ -531,7 +533,7 @@ fn health(address: SocketAddr) -> Result<u16> {
 }
 
 #[test]
-fn without_a_gateway() -> Result<()> {
+fn a_disabled_gateway_returns_404() -> Result<()> {
     let pair = Pair::start(&["--enable-grpc-gateway=false"])?;
     for server in &pair.0 {
         let answer = post(server.client, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?;
@@ -541,9 +543,9 @@ fn without_a_gateway() -> Result<()> {
     Ok(())
 }
 
-/// HTTP on a port of its own has the gateway with it, and its calls are counted.
+/// Its calls are also counted in the gRPC metrics.
 #[test]
-fn apart_from_grpc() -> Result<()> {
+fn the_gateway_follows_the_separate_http_port() -> Result<()> {
     for kind in BOTH {
         let (http, _) = free_ports()?;
         let flags = vec![format!("--listen-client-http-urls=http://{http}")];
@@ -554,7 +556,11 @@ fn apart_from_grpc() -> Result<()> {
         let read = post(http, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?.value()?;
         assert_eq!(read["kvs"][0]["value"], "MQ==", "{}", kind.name());
         let answer = post(server.client, "/v3/kv/put", &[], put);
-        ensure!(!answer.is_ok_and(|answer| answer.status == 200), "{}: on the port of gRPC", kind.name());
+        ensure!(
+            !answer.is_ok_and(|answer| answer.status == 200),
+            "{}: the gateway is served on the gRPC port",
+            kind.name()
+        );
         let metrics = ask(TcpStream::connect(http)?, "GET", "/metrics", &[], "")?.text()?;
         let counted = metrics.lines().any(|line| {
             line.starts_with("grpc_server_handled_total{") && line.contains("\"Put\"") && line.ends_with("} 1")

@@ -1,5 +1,5 @@
-//! Alarms, the quota, downgrades and automatic compaction, as the real `etcdctl` and probes see them: first on an etcd and
-//! a conclave in step, then on three members.
+//! Tests alarms, the quota, downgrades and automatic compaction through `etcdctl` and probes, against etcd and on three
+//! members.
 
 use std::{
     io::{Read, Write},
@@ -45,7 +45,7 @@ impl Pair {
         Ok(a.out)
     }
 
-    /// But for protobuf, which has the members' own ids in it.
+    /// Compares all formats except protobuf, which contains member IDs.
     fn same_in_all_formats(&self, command: &str) -> Result<()> {
         FORMATS
             .iter()
@@ -72,7 +72,7 @@ impl Pair {
         Ok(())
     }
 
-    /// What a status says beside sizes, times and indexes.
+    /// Compares the status, ignoring sizes, times and indexes.
     async fn same_status(&mut self) -> Result<pb::StatusResponse> {
         let mut found = Vec::new();
         for ctl in &mut self.ctls {
@@ -95,7 +95,7 @@ impl Pair {
     }
 }
 
-/// Go's protobuf writes one space or two between fields, so that nobody relies on it.
+/// Normalizes whitespace, which Go's protobuf deliberately varies.
 fn without_spaces(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -106,15 +106,15 @@ fn get(address: SocketAddr, path: &str) -> Result<String> {
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("a head and a body")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
     Ok(format!("{}\n{body}", head.lines().next().unwrap_or_default()))
 }
 
-/// What clients do while an alarm stands.
+/// Compares typical requests while an alarm is active.
 fn requests(pair: &Pair) -> Result<()> {
     for command in ["put a 2", "get a", "del b", "put b 1", "lease grant 60", "alarm list"] {
         if command.starts_with("lease") {
-            // Ids are the server's choice; what matters is whether there is one.
+            // The server chooses the ID, so compare only success.
             let [x, y] =
                 [pair.ctls[0].run(&["lease", "grant", "60"], "")?, pair.ctls[1].run(&["lease", "grant", "60"], "")?];
             ensure!((x.success, &x.errors) == (y.success, &y.errors), "{x:?} {y:?}");
@@ -127,7 +127,7 @@ fn requests(pair: &Pair) -> Result<()> {
     for path in
         ["/health", "/health?exclude=NOSPACE", "/health?exclude=CORRUPT&exclude=NOSPACE", "/livez", "/readyz?verbose"]
     {
-        // The order of checks is a map's in etcd.
+        // etcd lists the checks in map order.
         let sorted = |page: String| {
             let mut lines: Vec<_> = page.lines().map(str::to_owned).collect();
             lines.sort();
@@ -140,7 +140,7 @@ fn requests(pair: &Pair) -> Result<()> {
 }
 
 #[tokio::test]
-async fn alarms_are_those_of_etcd() -> Result<()> {
+async fn alarms_match_etcd() -> Result<()> {
     let mut pair = Pair::start(&[]).await?;
     for command in ["put a 1", "put b 1", "put c 1", "alarm list", "alarm disarm"] {
         pair.same(command)?;
@@ -160,7 +160,7 @@ async fn alarms_are_those_of_etcd() -> Result<()> {
         ensure!(pair.same("alarm disarm")?.lines().count() == 1, "one alarm is disarmed");
         requests(&pair)?;
     }
-    // Types that only some client knows.
+    // Alarm types unknown to the server.
     pair.alarm(AlarmAction::Activate, 0, true).await?;
     pair.alarm(AlarmAction::Activate, 7, true).await?;
     pair.same_page("/health")?;
@@ -169,17 +169,17 @@ async fn alarms_are_those_of_etcd() -> Result<()> {
     pair.alarm(AlarmAction::Deactivate, 7, true).await?;
     pair.same("alarm list")?;
     let [a, b] = [pair.ctls[0].run(&["defrag"], "")?, pair.ctls[1].run(&["defrag"], "")?];
-    // It says how long it took.
+    // Ignore the reported duration.
     let words = |printed: &Printed| printed.out.rsplit_once(' ').map(|(words, _)| words.to_owned());
     ensure!(a.success && b.success && words(&a) == words(&b), "{a:?} {b:?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_downgrade_goes_etcds_way() -> Result<()> {
+async fn downgrades_match_etcd() -> Result<()> {
     let mut pair = Pair::start(&["--downgrade-check-time=1s"]).await?;
     let version_of = |pair: &Pair, server: usize| get(pair.servers[server].client, "/version");
-    eventually("a version of both clusters", async || {
+    eventually("cluster version on both servers", async || {
         ensure!(version_of(&pair, 0)?.contains("\"etcdcluster\":\"3.7.0\"") && version_of(&pair, 1)?.contains("3.7.0"));
         Ok(())
     })
@@ -200,7 +200,7 @@ async fn a_downgrade_goes_etcds_way() -> Result<()> {
     for command in ["downgrade validate 3.6.0", "downgrade enable 3.6.0"] {
         pair.same(command)?;
     }
-    eventually("both to have gone back", async || {
+    eventually("downgrade on both servers", async || {
         for server in 0..2 {
             let shown = version_of(&pair, server)?;
             ensure!(shown.contains("\"etcdcluster\":\"3.6.0\",\"storage\":\"3.6.0\""), "{shown}");
@@ -214,7 +214,7 @@ async fn a_downgrade_goes_etcds_way() -> Result<()> {
     {
         pair.same(command)?;
     }
-    eventually("both to have come again", async || {
+    eventually("restored version on both servers", async || {
         for server in 0..2 {
             let shown = version_of(&pair, server)?;
             ensure!(shown.contains("\"etcdcluster\":\"3.7.0\""), "{shown}");
@@ -237,7 +237,7 @@ async fn put(client: &mut Client, key: String, seed: u64) -> Result<(), tonic::S
     client.kv.put(request).await.map(drop)
 }
 
-/// Puts until it is refused; how many there were.
+/// Puts until the quota is exceeded, and returns the number of puts.
 async fn fill(client: &mut Client, from: u64) -> Result<u64> {
     for number in from..from + 4_000 {
         match put(client, format!("fill/{number:06}"), number).await {
@@ -252,14 +252,14 @@ async fn fill(client: &mut Client, from: u64) -> Result<u64> {
     anyhow::bail!("the quota is never reached")
 }
 
-/// The way out of a full quota as etcd's documentation has it: delete, compact, defragment, disarm.
+/// Follows etcd's procedure for a full quota: delete, compact, defragment, disarm.
 async fn make_room(client: &mut Client, each: &mut [Client]) -> Result<()> {
     let delete = pb::DeleteRangeRequest { key: "fill/".into(), range_end: "fill0".into(), ..Default::default() };
-    let deleted = client.kv.delete_range(delete).await.context("a delete goes on")?.into_inner();
-    ensure!(deleted.deleted > 0, "something was there");
-    let revision = deleted.header.context("a header")?.revision;
+    let deleted = client.kv.delete_range(delete).await.context("delete failed")?.into_inner();
+    ensure!(deleted.deleted > 0, "nothing was deleted");
+    let revision = deleted.header.context("missing header")?.revision;
     let compact = pb::CompactionRequest { revision, physical: true };
-    client.kv.compact(compact).await.context("a compaction goes on")?;
+    client.kv.compact(compact).await.context("compaction failed")?;
     for one in each {
         one.maintenance.defragment(pb::DefragmentRequest {}).await?;
         // Conclave responds after two seconds at most, and finishes in the background.
@@ -274,7 +274,7 @@ async fn make_room(client: &mut Client, each: &mut [Client]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_full_quota_is_left_as_etcd_has_it() -> Result<()> {
+async fn etcds_procedure_recovers_from_a_full_quota() -> Result<()> {
     const QUOTA: &str = "--quota-backend-bytes=25165824";
     let options = Options { flags: vec![QUOTA.to_owned()], ..Options::default() };
     let mut in_etcd = None;
@@ -287,26 +287,30 @@ async fn a_full_quota_is_left_as_etcd_has_it() -> Result<()> {
         let status = client.maintenance.status(pb::StatusRequest {}).await?.into_inner();
         ensure!(status.db_size_quota == 25_165_824 && status.errors.len() == 1, "{}: {status:?}", kind.name());
         ensure!(status.db_size > 20 << 20, "{}: full at {} bytes", kind.name(), status.db_size);
-        // Without room made, the alarm comes back with the next put.
+        // Unless space is freed, the next put raises the alarm again.
         let disarm = pb::AlarmRequest { action: AlarmAction::Deactivate.into(), ..Default::default() };
-        let member_id = status.header.context("a header")?.member_id;
+        let member_id = status.header.context("missing header")?.member_id;
         let disarm = pb::AlarmRequest { member_id, alarm: NO_SPACE, ..disarm };
         ensure!(client.maintenance.alarm(disarm).await?.into_inner().alarms.len() == 1);
-        ensure!(put(&mut client, "again".to_owned(), 1).await.is_err(), "{}: it is full", kind.name());
+        ensure!(put(&mut client, "again".to_owned(), 1).await.is_err(), "{}: a put exceeded the quota", kind.name());
         ensure!(client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms.len() == 1);
         let mut each = [Client::connect(&server.url()).await?];
         make_room(&mut client, &mut each).await?;
-        ensure!(put(&mut client, "early".to_owned(), 1).await.is_err(), "{}: the alarm stands", kind.name());
+        ensure!(
+            put(&mut client, "early".to_owned(), 1).await.is_err(),
+            "{}: a put succeeded during the alarm",
+            kind.name()
+        );
         client.maintenance.alarm(disarm).await?;
         let second = fill(&mut client, 10_000).await?;
-        eprintln!("{}: {first} puts of 64 KiB, and {second} after room was made", kind.name());
-        ensure!(second * 10 >= first * 8, "{}: most of the room came back: {first}, {second}", kind.name());
+        eprintln!("{}: {first} puts of 64 KiB, and {second} after freeing space", kind.name());
+        ensure!(second * 10 >= first * 8, "{}: too little space was reclaimed: {first}, {second}", kind.name());
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_full_member_stops_writes_everywhere_and_they_go_on() -> Result<()> {
+async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
     let layout = Layout {
         kind: Kind::Conclave,
         size: 3,
@@ -322,9 +326,9 @@ async fn a_full_member_stops_writes_everywhere_and_they_go_on() -> Result<()> {
         clients.push(Client::connect(&url).await?);
     }
     let first = fill(&mut clients[0], 0).await?;
-    // Every member refuses from the alarm's entry on, whatever it holds itself, and says so.
+    // Once it applies the alarm, every member reports it and rejects writes, regardless of its own size.
     for (n, client) in clients.iter_mut().enumerate() {
-        eventually("the alarm on every member", async || {
+        eventually("alarm on every member", async || {
             let mut client = Client::connect(&cluster.members[n].url()).await?;
             let status = client.maintenance.status(pb::StatusRequest {}).await?.into_inner();
             ensure!(status.errors.iter().any(|error| error.ends_with("alarm:NOSPACE")), "{status:?}");
@@ -332,20 +336,20 @@ async fn a_full_member_stops_writes_everywhere_and_they_go_on() -> Result<()> {
         })
         .await?;
         let small = pb::PutRequest { key: "small".into(), ..Default::default() };
-        let refused = client.kv.put(small).await.err().context("it is refused")?;
+        let refused = client.kv.put(small).await.err().context("it must be rejected")?;
         ensure!(refused.message() == "etcdserver: mvcc: database space exceeded", "{refused:?}");
         let page = get(cluster.members[n].client, "/health")?;
         ensure!(page.contains("{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}"), "{page}");
-        ensure!(get(cluster.members[n].client, "/readyz")?.contains("200"), "reads go on");
+        ensure!(get(cluster.members[n].client, "/readyz")?.contains("200"), "the member must stay ready for reads");
         let range = pb::RangeRequest { key: "fill/000000".into(), ..Default::default() };
         ensure!(client.kv.range(range).await?.into_inner().count == 1);
     }
-    // It is in the state, not in somebody's memory.
+    // The alarm is persistent.
     cluster.kill(1)?;
     cluster.spawn(1)?;
     let (mut client, mut each) = (clients.swap_remove(0), clients);
-    cluster.members[1].server.as_ref().context("it runs")?;
-    eventually("the member that came back", async || {
+    cluster.members[1].server.as_ref().context("the member is not running")?;
+    eventually("restarted member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;
         let refused = put(&mut client, "small".to_owned(), 1).await;
         ensure!(refused.is_err_and(|status| status.message() == "etcdserver: mvcc: database space exceeded"));
@@ -357,18 +361,18 @@ async fn a_full_member_stops_writes_everywhere_and_they_go_on() -> Result<()> {
     each.push(own);
     make_room(&mut client, &mut each).await?;
     let alarms = client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
-    ensure!(!alarms.is_empty(), "an alarm is taken back by an operator alone");
+    ensure!(!alarms.is_empty(), "the alarm must stay until it is disarmed");
     for alarm in alarms {
         let action = AlarmAction::Deactivate.into();
         client.maintenance.alarm(pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm }).await?;
     }
     let second = fill(&mut client, 10_000).await?;
-    ensure!(second * 10 >= first * 8, "most of the room came back: {first}, {second}");
+    ensure!(second * 10 >= first * 8, "too little space was reclaimed: {first}, {second}");
     cluster.agree().await.map(drop)
 }
 
 #[tokio::test]
-async fn history_goes_by_itself() -> Result<()> {
+async fn history_is_compacted_automatically() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {
         let flags = vec!["--auto-compaction-retention=1s".to_owned()];
         let server = Server::start(kind, &Options { flags, ..Options::default() })?;
@@ -377,7 +381,7 @@ async fn history_goes_by_itself() -> Result<()> {
             let request = pb::PutRequest { key: "k".into(), value: number.to_string().into(), ..Default::default() };
             client.kv.put(request).await?;
         }
-        eventually("what was written to be compacted", async || {
+        eventually("automatic compaction", async || {
             let mut client = Client::connect(&server.url()).await?;
             let past = pb::RangeRequest { key: "k".into(), revision: 5, ..Default::default() };
             let refused = client.kv.range(past).await.err().context("it is still there")?;
@@ -393,7 +397,7 @@ async fn history_goes_by_itself() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_member_that_differs_is_found() -> Result<()> {
+async fn a_diverged_member_is_detected() -> Result<()> {
     let layout = Layout {
         kind: Kind::Conclave,
         size: 3,
@@ -409,31 +413,31 @@ async fn a_member_that_differs_is_found() -> Result<()> {
         let request = pb::PutRequest { key: format!("k{number}").into(), value: "value".into(), ..Default::default() };
         client.kv.put(request).await?;
     }
-    // History is compacted, so that the hash goes by what is current.
+    // Compact, so that the hash covers the current values.
     client.kv.compact(pb::CompactionRequest { revision: 11, physical: true }).await?;
     cluster.caught_up().await?;
     let mut changed = Client::connect(&cluster.members[1].url()).await?;
     let status = changed.maintenance.status(pb::StatusRequest {}).await?.into_inner();
-    let wrong = status.header.context("a header")?.member_id;
-    cluster.members[1].server.take().context("it runs")?.stop()?;
+    let wrong = status.header.context("missing header")?.member_id;
+    cluster.members[1].server.take().context("the member is not running")?.stop()?;
     tamper(&cluster.members[1].data_dir, b"k3")?;
 
-    // Asked to compare itself first, it does not serve.
+    // With the initial check enabled, it does not start.
     let mut command = cluster.command(1)?;
     command.arg("--feature-gates=InitialCorruptCheck=true");
     let ended = run_to_end(command)?;
     ensure!(ended.status.code() == Some(78) && ended.stderr.contains("data-corrupt"), "{ended:?}");
 
-    // Otherwise the others find it, and say which one it is.
+    // Otherwise its peers detect it and name it in an alarm.
     cluster.spawn(1)?;
-    eventually("the alarm", async || {
+    eventually("alarm", async || {
         let mut client = Client::connect(&cluster.members[0].url()).await?;
         let alarms = client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
         ensure!(alarms == [pb::AlarmMember { member_id: wrong, alarm: CORRUPT }], "{alarms:?}");
         Ok(())
     })
     .await?;
-    let refused = put(&mut client, "more".to_owned(), 1).await.err().context("it is refused")?;
+    let refused = put(&mut client, "more".to_owned(), 1).await.err().context("it must be rejected")?;
     ensure!(
         (refused.code(), refused.message()) == (tonic::Code::DataLoss, "etcdserver: corrupt cluster"),
         "{refused:?}"

@@ -1,4 +1,4 @@
-//! What three members of each kind show on `/metrics`, held to the table in `docs/etcd-compatibility.md`.
+//! Compares `/metrics` of three-member etcd and Conclave clusters with the table in `docs/etcd-compatibility.md`.
 
 use std::{collections::BTreeMap, fs, net::TcpStream};
 
@@ -11,7 +11,7 @@ use conclave_tests::{
     process::{Kind, root},
 };
 
-/// Of each metric its type, and the names of the labels of its samples.
+/// Maps each metric to its type and label names.
 type Families = BTreeMap<String, (String, Vec<String>)>;
 
 fn families(text: &str) -> Families {
@@ -35,7 +35,7 @@ fn families(text: &str) -> Families {
     families
 }
 
-/// Of the leader, after something was done.
+/// Returns the leader's metrics after some requests.
 async fn shown(kind: Kind) -> Result<Families> {
     let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
     let leader = &cluster.members[cluster.leader().await?];
@@ -44,7 +44,7 @@ async fn shown(kind: Kind) -> Result<Families> {
     client.kv.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await?;
     let alarm = |action| pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     client.maintenance.alarm(alarm(pb::alarm_request::AlarmAction::Activate.into())).await?;
-    eventually("a round trip to a peer", async || {
+    eventually("peer round trip", async || {
         let page = |path| ask(TcpStream::connect(leader.client)?, "GET", path, &[], "")?.text();
         ["/health", "/livez", "/readyz"].into_iter().try_for_each(|probe| page(probe).map(|_| ()))?;
         let text = page("/metrics")?;
@@ -54,23 +54,23 @@ async fn shown(kind: Kind) -> Result<Families> {
     .await
 }
 
-/// The first cell names metrics, the second says how they are here.
+/// Reads the table: the first column names metrics, and the second gives their status in Conclave.
 fn table() -> Result<BTreeMap<String, String>> {
     let page = fs::read_to_string(root().join("docs/etcd-compatibility.md"))?;
-    let (_, section) = page.split_once("\n## Metrics\n").context("a section about metrics")?;
+    let (_, section) = page.split_once("\n## Metrics\n").context("no Metrics section")?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let mut table = BTreeMap::new();
     for line in section.lines().filter(|line| line.starts_with("| `")) {
         let mut cells = line.trim_matches('|').split(" | ");
-        let (names, here) = (cells.next().unwrap_or_default(), cells.next().context("a second cell")?);
+        let (names, here) = (cells.next().unwrap_or_default(), cells.next().context("missing second column")?);
         for name in names.split('`').skip(1).step_by(2) {
-            ensure!(table.insert(name.to_owned(), here.trim().to_owned()).is_none(), "{name} stands there twice");
+            ensure!(table.insert(name.to_owned(), here.trim().to_owned()).is_none(), "{name} is listed twice");
         }
     }
     Ok(table)
 }
 
-/// What a program in Go says of itself.
+/// Returns whether the metric describes the Go runtime.
 fn is_go(name: &str) -> bool {
     name.starts_with("go_") || name.starts_with("promhttp_")
 }
@@ -93,11 +93,11 @@ async fn every_metric_is_in_the_table() -> Result<()> {
     for name in ours.keys().filter(|name| !theirs.contains_key(*name)) {
         let here = table.get(name).map(String::as_str);
         if !matches!(here, Some("Conclave's own" | "same, from the start on")) {
-            wrong.push(format!("{name} is only here, and in the table {here:?}"));
+            wrong.push(format!("{name} exists only in Conclave, but the table has {here:?}"));
         }
     }
     for name in table.keys().filter(|name| !theirs.contains_key(*name) && !ours.contains_key(*name)) {
-        wrong.push(format!("{name} is nowhere"));
+        wrong.push(format!("neither server exports {name}"));
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())

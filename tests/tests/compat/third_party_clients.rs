@@ -1,5 +1,5 @@
-//! Clients that others made, as they come from their registries, with certificates and a user. Each does what services do, against
-//! etcd and against Conclave, and says what it saw; it must see the same. So must the programs that `docs/clients` shows.
+//! Runs unmodified third-party clients, with TLS and authentication, against etcd and Conclave and compares their
+//! output. Also runs the programs in `docs/clients`.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use conclave_tests::{
     secured::{Ctl, Papers, secure},
 };
 
-/// alice may have what begins with `a/`, and what a client puts elsewhere for its locks.
+/// alice can access `a/` and the prefix that one client uses for locks.
 const USERS: &[&str] = &[
     "put b 1",
     "user add root --no-password",
@@ -27,7 +27,7 @@ const USERS: &[&str] = &[
     "auth enable",
 ];
 
-/// The program, or nothing where it is not to be had.
+/// Returns the program's path, or `None` if it cannot be installed.
 fn foreign(client: &str) -> Result<Option<PathBuf>> {
     let output = Command::new(root().join("scripts/foreign.sh")).arg(client).output()?;
     let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
@@ -66,7 +66,7 @@ fn sees_the_same(program: &Path) -> Result<()> {
     };
     let [etcd, conclave] = servers(&papers)?.each_ref().map(visit);
     let (etcd, conclave) = (etcd?, conclave?);
-    // It came to its end, and there was something to see.
+    // Check that the program finished and produced meaningful output.
     ensure!(etcd.ends_with("done\n") && etcd.contains("permission denied") && etcd.lines().count() > 12, "{etcd}");
     for (etcd, conclave) in etcd.lines().zip(conclave.lines()) {
         assert_eq!(etcd, conclave, "etcd, conclave");
@@ -76,32 +76,35 @@ fn sees_the_same(program: &Path) -> Result<()> {
 }
 
 #[test]
-fn go() -> Result<()> {
+fn the_go_client_sees_no_difference() -> Result<()> {
     sees_the_same(&peers()?.join("visit"))
 }
 
 #[test]
-fn python() -> Result<()> {
+fn the_python_client_sees_no_difference() -> Result<()> {
     foreign("python")?.map_or(Ok(()), |program| sees_the_same(&program))
 }
 
 #[test]
-fn node() -> Result<()> {
+fn the_node_client_sees_no_difference() -> Result<()> {
     foreign("node")?.map_or(Ok(()), |program| sees_the_same(&program))
 }
 
 #[test]
-fn rust() -> Result<()> {
+fn the_rust_client_sees_no_difference() -> Result<()> {
     foreign("rust")?.map_or(Ok(()), |program| sees_the_same(&program))
 }
 
-/// The page of a language shows these files as they are, and what the programs print. The first file is what they share.
+/// Checks that a language's guide contains these files and their output. The first file is shared code.
 fn guide(language: &str, files: [&str; 4]) -> Result<()> {
     let folder = root().join("docs/clients");
     let page = fs::read_to_string(folder.join(language).with_extension("md"))?;
     for file in files {
         let text = fs::read_to_string(folder.join(language).join(file))?;
-        ensure!(page.contains(&format!("\n{text}```\n")), "docs/clients/{language}.md does not have {file} as it is");
+        ensure!(
+            page.contains(&format!("\n{text}```\n")),
+            "docs/clients/{language}.md does not contain the current {file}"
+        );
     }
     let Some(program) = foreign(&format!("guide-{language}"))? else { return Ok(()) };
     let papers = Papers::new()?;
@@ -121,27 +124,27 @@ fn guide(language: &str, files: [&str; 4]) -> Result<()> {
 }
 
 #[test]
-fn guide_for_go() -> Result<()> {
+fn the_go_guide_runs_as_documented() -> Result<()> {
     guide("go", ["store/store.go", "lock/main.go", "discovery/main.go", "election/main.go"])
 }
 
 #[test]
-fn guide_for_python() -> Result<()> {
+fn the_python_guide_runs_as_documented() -> Result<()> {
     guide("python", ["store.py", "lock.py", "discovery.py", "election.py"])
 }
 
 #[test]
-fn guide_for_java() -> Result<()> {
+fn the_java_guide_runs_as_documented() -> Result<()> {
     let files = ["Store.java", "FencedLock.java", "Discovery.java", "LeaderElection.java"];
     guide("java", files.map(|file| format!("src/main/java/{file}")).each_ref().map(String::as_str))
 }
 
 #[test]
-fn guide_for_node() -> Result<()> {
+fn the_node_guide_runs_as_documented() -> Result<()> {
     guide("node", ["store.js", "lock.js", "discovery.js", "election.js"])
 }
 
-/// What alice does by etcdctl, and what she types. What an older one does not know, it says so of both.
+/// alice's etcdctl commands and their standard input. An older etcdctl rejects unknown ones for both servers alike.
 const COMMANDS: &[(&str, &str)] = &[
     ("put a/1 one", ""),
     ("put a/1 uno --prev-kv", ""),
@@ -188,7 +191,7 @@ fn printed_of(server: &Server, papers: &Papers, program: Option<&Path>) -> Resul
         all.push(((*line).to_owned(), run(line, typed)?));
     }
     let granted = run("lease grant 600", "")?.out;
-    let id = granted.split(' ').nth(1).with_context(|| format!("an id in {granted:?}"))?;
+    let id = granted.split(' ').nth(1).with_context(|| format!("no ID in {granted:?}"))?;
     let leased =
         ["put a/leased x --lease=ID", "lease timetolive ID --keys", "lease keep-alive ID --once", "lease revoke ID"];
     for line in leased.into_iter().chain(["get a/leased", "endpoint health", "version"]) {
@@ -208,24 +211,24 @@ fn prints_the_same(version: &str, program: Option<&Path>) -> Result<()> {
     let [etcd, conclave] = servers(&papers)?.each_ref().map(|server| printed_of(server, &papers, program));
     let (etcd, conclave) = (etcd?, conclave?);
     for (etcd, conclave) in etcd.iter().zip(&conclave) {
-        assert_eq!(etcd, conclave, "etcdctl {version} of etcd, and of conclave");
+        assert_eq!(etcd, conclave, "etcdctl {version} output differs between etcd and Conclave");
     }
     let well = etcd.iter().filter(|(_, printed)| printed.success).count();
-    assert!(well > 15 && well < etcd.len() - 5, "some may be done and some may not: {etcd:#?}");
+    assert!(well > 15 && well < etcd.len() - 5, "expected both successes and failures: {etcd:#?}");
     Ok(())
 }
 
 #[test]
-fn etcdctl_3_4() -> Result<()> {
+fn etcdctl_3_4_sees_no_difference() -> Result<()> {
     foreign("etcdctl-3.4")?.map_or(Ok(()), |program| prints_the_same("3.4", Some(&program)))
 }
 
 #[test]
-fn etcdctl_3_5() -> Result<()> {
+fn etcdctl_3_5_sees_no_difference() -> Result<()> {
     foreign("etcdctl-3.5")?.map_or(Ok(()), |program| prints_the_same("3.5", Some(&program)))
 }
 
 #[test]
-fn etcdctl_3_7() -> Result<()> {
+fn etcdctl_3_7_sees_no_difference() -> Result<()> {
     prints_the_same("3.7", None)
 }

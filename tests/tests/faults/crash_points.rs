@@ -1,10 +1,9 @@
-//! The real binary, killed at the n-th call that changes one of its files.
+//! Kills the real binary at the n-th system call that changes one of its files.
 //!
-//! A short script runs against the server under `killat` (tests/peers), which counts the calls and kills at the n-th.
-//! Then the server starts again on the same folder. It must come up, everything that was acknowledged must be there, and
-//! of what was under way all or nothing.
+//! A short script runs against the server under `killat` (tests/peers). The server must then restart on the same
+//! directory with every acknowledged write, and with all or none of the write in flight.
 //!
-//! *Not here*: loss of what was written but not synced, which needs a disk that forgets; that is the simulator's.
+//! The simulator covers the loss of unsynced writes.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -21,7 +20,7 @@ use tonic::Status;
 
 /// Steps of the script.
 const STEPS: usize = 80;
-/// Points of a run of `make test`; `CONCLAVE_CRASH_POINTS` asks for more, and `all` for every one.
+/// Default number of crash points. Set `CONCLAVE_CRASH_POINTS` to a number or `all` for more.
 const SAMPLE: usize = 12;
 const LEASE: i64 = 7;
 
@@ -55,7 +54,7 @@ async fn send(client: &mut Client, n: usize) -> Result<(), Status> {
         7 if n < 10 => client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: LEASE }).await.map(drop),
         7 => client.kv.put(pb::PutRequest { lease: LEASE, ..put(n) }).await.map(drop),
         8 => {
-            // The revision does not matter: what may be read now is the same before and after.
+            // The revision does not matter, because compaction leaves current values unchanged.
             let revision = i64::try_from(n / 2).expect("small");
             client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.map(drop)
         }
@@ -63,7 +62,7 @@ async fn send(client: &mut Client, n: usize) -> Result<(), Status> {
     }
 }
 
-/// What step `n` does to the keys.
+/// Applies step `n` to the model.
 fn apply(keys: &mut Keys, n: usize) {
     match n % 10 {
         3 => keys.retain(|k, _| !(key(n)..key(n + 3)).contains(k)),
@@ -74,12 +73,12 @@ fn apply(keys: &mut Keys, n: usize) {
     }
 }
 
-/// Runs the script until the server is gone; how many steps were acknowledged.
+/// Runs the script until the server dies. Returns the number of acknowledged steps.
 async fn script(server: &Server) -> Result<usize> {
     let Ok(mut client) = Client::connect(&server.url()).await else { return Ok(0) };
     for n in 0..STEPS {
-        if let Err(status) = in_time("an answer", send(&mut client, n)).await? {
-            // A dead server answers nothing; one that answers an error is another finding.
+        if let Err(status) = in_time("no response", send(&mut client, n)).await? {
+            // Only transport errors indicate a dead server; any other error is a failure.
             let gone = [tonic::Code::Unavailable, tonic::Code::Unknown, tonic::Code::Cancelled, tonic::Code::Internal];
             ensure!(gone.contains(&status.code()), "step {n}: {status:?}");
             return Ok(n);
@@ -94,7 +93,7 @@ fn under(data: &Path, n: usize, count: &Path) -> Result<Vec<String>> {
     Ok([killat].into_iter().chain(args.map(str::to_owned)).chain(["--".to_owned()]).collect())
 }
 
-/// One life that ends at call `n` (0: by SIGTERM after the script), and the next one. The number of calls that were seen.
+/// Kills the server at call `n` (0: SIGTERM after the script) and checks the restart. Returns the number of calls seen.
 async fn crash_at(n: usize) -> Result<usize> {
     let folder = tempfile::tempdir()?;
     let (data, count) = (folder.path().join("data"), folder.path().join("count"));
@@ -107,11 +106,11 @@ async fn crash_at(n: usize) -> Result<usize> {
         ensure!(n > 0 || acknowledged == STEPS, "the script ended after {acknowledged} steps\n{}", server.log());
         let _ = server.stop();
     }
-    let seen = fs::read_to_string(&count).context("the count of calls")?.trim().parse()?;
-    let server = Server::start(Kind::Conclave, &again).context("the start after the crash")?;
+    let seen = fs::read_to_string(&count).context("cannot read the call count")?.trim().parse()?;
+    let server = Server::start(Kind::Conclave, &again).context("cannot restart after the crash")?;
     let mut client = Client::connect(&server.url()).await?;
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let kvs = in_time("an answer", client.kv.range(all)).await??.into_inner().kvs;
+    let kvs = in_time("no response", client.kv.range(all)).await??.into_inner().kvs;
     let found = kvs.into_iter().map(|kv| (kv.key, kv.value)).collect::<Keys>();
     let mut known = Keys::new();
     (0..acknowledged).for_each(|n| apply(&mut known, n));
@@ -127,8 +126,8 @@ async fn crash_at(n: usize) -> Result<usize> {
         shown(&found),
         shown(&known)
     );
-    // It goes on as if nothing had been.
-    in_time("an answer", client.kv.put(put(1))).await??;
+    // The server must accept writes again.
+    in_time("no response", client.kv.put(put(1))).await??;
     Ok(seen)
 }
 
@@ -138,7 +137,7 @@ async fn crash_points(sample: Option<usize>, seed: u64) -> Result<()> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let points = match sample {
         None => (1..=total).collect::<Vec<_>>(),
-        // One from each stretch of the script, so that a small sample sees all of it.
+        // Pick one point per range, so that a small sample covers the entire script.
         Some(sample) => {
             (0..sample).map(|s| rng.random_range(s * total / sample + 1..=(s + 1) * total / sample)).collect()
         }
@@ -152,7 +151,7 @@ async fn crash_points(sample: Option<usize>, seed: u64) -> Result<()> {
 
 /// A sample chosen by `CONCLAVE_SEED`.
 #[tokio::test]
-async fn killed_at_a_call_that_changes_a_file() -> Result<()> {
+async fn acknowledged_writes_survive_a_kill_at_any_file_call() -> Result<()> {
     let asked = std::env::var("CONCLAVE_CRASH_POINTS").ok();
     let sample = match asked.as_deref() {
         Some("all") => None,

@@ -1,10 +1,10 @@
-//! One of three members, killed at the n-th call that changes one of its files, while its peers and their clients go on.
+//! Kills one of three members at the n-th system call that changes one of its files, while clients keep writing.
 //!
-//! It runs under `killat` (tests/peers) from its first start on: early points are in the making of the folder and in the
-//! first meeting of the members, later ones in the log and the store. It starts again on the same folder, whatever was
-//! left there. Then nothing that was acknowledged may be missing anywhere, and all members hold the same.
+//! The member runs under `killat` (tests/peers) from its first start. Early points hit directory creation and the first
+//! handshakes; later ones hit the log and the store. After its restart, all members must agree and hold every
+//! acknowledged write.
 //!
-//! *Not here*: a member alone (`crash_points`), and the loss of what was not synced, which is the simulator's.
+//! `crash_points` covers a single member, and the simulator covers the loss of unsynced writes.
 
 use std::{fs, time::Duration};
 
@@ -18,13 +18,13 @@ use conclave_tests::{
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// Enough to change files in all the ways that a life without a restart does.
+/// Enough writes to cause every kind of file change that needs no restart.
 const WRITES: usize = 300;
 const WRITERS: usize = 8;
-/// Points of a run of `make test`; `CONCLAVE_CRASH_POINTS` asks for more, and `all` for every one.
+/// Default number of crash points. Set `CONCLAVE_CRASH_POINTS` to a number or `all` for more.
 const SAMPLE: usize = 4;
 
-/// Runs the member to its end at call `n` (0: it is asked to end after the writes), and again. The calls that were seen.
+/// Kills the member at call `n` (0: stops it after the writes) and restarts it. Returns the number of calls seen.
 async fn crash_at(n: usize) -> Result<usize> {
     let folder = tempfile::tempdir()?;
     let places = Vec::new();
@@ -41,15 +41,15 @@ async fn crash_at(n: usize) -> Result<usize> {
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     if n == 0 {
         writers.more(WRITES).await?;
-        cluster.members[victim].server.as_mut().context("it runs")?.stop()?;
+        cluster.members[victim].server.as_mut().context("the member is not running")?.stop()?;
     } else {
-        // The writers do not rest before it is dead.
+        // The writers continue until the member is dead.
         ends(&mut cluster, victim).await?;
     }
     cluster.members[victim].server = None;
-    let seen = fs::read_to_string(&count).context("the count of calls")?.trim().parse()?;
+    let seen = fs::read_to_string(&count).context("cannot read the call count")?.trim().parse()?;
     cluster.members[victim].under.clear();
-    cluster.start_members(&[victim]).context("the start after the crash")?;
+    cluster.start_members(&[victim]).context("cannot restart after the crash")?;
     writers.more(WRITES / 3).await?;
     cluster.caught_up().await?;
     let acknowledged = writers.stop()?;
@@ -61,7 +61,7 @@ async fn crash_at(n: usize) -> Result<usize> {
 }
 
 async fn ends(cluster: &mut Cluster, n: usize) -> Result<()> {
-    let server = cluster.members[n].server.as_mut().context("it was started")?;
+    let server = cluster.members[n].server.as_mut().context("the member was not started")?;
     let mut looks = tokio::time::interval(Duration::from_millis(10));
     let end = async {
         while server.ended()?.is_none() {
@@ -71,17 +71,16 @@ async fn ends(cluster: &mut Cluster, n: usize) -> Result<()> {
     };
     // A member under killat is several times slower.
     let ended = tokio::time::timeout(4 * PATIENCE, end).await;
-    ended.with_context(|| format!("it does not get to its end\n{}", cluster.logs()))?
+    ended.with_context(|| format!("the member did not exit\n{}", cluster.logs()))?
 }
 
-/// A sample chosen by `CONCLAVE_SEED`; or the calls that `CONCLAVE_CRASH_AT` names, with commas
-/// between, as a failure printed them.
+/// `CONCLAVE_SEED` selects the sample. To reproduce a failure, set `CONCLAVE_CRASH_AT` to comma-separated call numbers.
 #[tokio::test]
-async fn one_of_three_killed_at_a_call_that_changes_a_file() -> Result<()> {
+async fn a_member_rejoins_after_a_kill_at_any_file_call() -> Result<()> {
     if let Ok(named) = std::env::var("CONCLAVE_CRASH_AT") {
         for n in named.split(',') {
             crash_at(n.parse()?).await.with_context(|| format!("killed at call {n}"))?;
-            println!("killed at call {n}, and back");
+            println!("recovered from a kill at call {n}");
         }
         return Ok(());
     }
@@ -96,7 +95,7 @@ async fn one_of_three_killed_at_a_call_that_changes_a_file() -> Result<()> {
     println!("{sample} crash points of {total}, seed {seed}");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     for s in 0..sample {
-        // One from each stretch, so that a small sample sees all of it.
+        // Pick one point per range, so that a small sample covers the entire run.
         let n = rng.random_range(s * total / sample + 1..=(s + 1) * total / sample);
         crash_at(n).await.with_context(|| format!("killed at call {n} of about {total}"))?;
     }

@@ -1,4 +1,4 @@
-//! Disks without room, and disks that take nothing more, on real file systems: one member's, and all of them.
+//! Tests full and failing disks on real file systems, for one member and for all.
 
 use std::process::Command;
 
@@ -11,26 +11,26 @@ fn play(scenario: &str) -> Result<()> {
 }
 
 #[test]
-fn one_disk_is_full() -> Result<()> {
+fn a_cluster_survives_one_full_disk() -> Result<()> {
     play("full-one")
 }
 
 #[test]
-fn all_disks_are_full() -> Result<()> {
+fn a_cluster_survives_all_disks_filling() -> Result<()> {
     play("full-all")
 }
 
 #[test]
-fn a_disk_is_full_beyond_the_ballast() -> Result<()> {
+fn a_cluster_survives_a_disk_filled_beyond_the_ballast() -> Result<()> {
     play("hard")
 }
 
 #[test]
-fn one_disk_takes_nothing_more() -> Result<()> {
+fn a_cluster_survives_one_failing_disk() -> Result<()> {
     play("failing-one")
 }
 
 #[test]
-fn all_disks_take_nothing_more() -> Result<()> {
+fn a_cluster_survives_all_disks_failing() -> Result<()> {
     play("failing-all")
 }

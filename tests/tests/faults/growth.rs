@@ -1,8 +1,9 @@
-//! One member becomes three, then five, then three, then one, while 64 clients write and members die at random moments, also
-//! in the middle of a change: the leader, the newcomer, the one that goes.
+//! Resizes a cluster through 1, 3, 5, 3 and 1 members while 64 clients write. The leader and the joining or leaving
+//! member are killed at random, including during a change.
 //!
-//! A round is made from a seed, which is printed; the seed gives the same misfortunes again, not the same run.
-//! `CONCLAVE_SEED=17 cargo test -p conclave-tests --test faults growth -- --ignored --nocapture` begins with that one.
+//! Each round prints its seed, which reproduces the faults but not the exact run:
+//!
+//! `CONCLAVE_SEED=17 cargo test -p conclave-tests --test faults growth -- --ignored --nocapture`
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,18 +22,17 @@ use rand_chacha::ChaCha8Rng;
 use tokio::time::timeout;
 
 const WRITERS: usize = 64;
-/// Between two writes of a client: some thousand keys a round, which are all looked at in the end.
+/// Pause between a client's writes. This gives a few thousand keys per round, all verified at the end.
 const REST: Duration = Duration::from_millis(40);
-/// What a client waits for the answer to one request, and what all tries together may take: a member that was killed
-/// comes back within seconds.
+/// Timeouts for one request and for all attempts of a change. A killed member returns within seconds.
 const ANSWER: Duration = Duration::from_secs(3);
 const CHANGE: Duration = Duration::from_secs(120);
-/// One that begins, one that takes another one's place, and four that come and go.
+/// The initial member, one replacement, and four that join and leave.
 const PLACES: usize = 6;
-/// Rounds of the long form.
+/// Number of rounds in the long test.
 const ROUNDS: u64 = 6;
 
-/// One step of the operator.
+/// One membership change.
 #[derive(Clone, Debug)]
 enum Change {
     Add { peer: String, learner: bool },
@@ -42,7 +42,7 @@ enum Change {
 }
 
 impl Change {
-    /// Whether the table says that it was made.
+    /// Returns whether the member list reflects the change.
     fn is_made(&self, members: &[pb::Member]) -> bool {
         let find = |id: u64| members.iter().find(|member| member.id == id);
         match self {
@@ -68,7 +68,7 @@ impl Change {
         Ok(())
     }
 
-    /// Asks one member after the other until the table says so.
+    /// Tries each member in turn until the member list reflects the change.
     async fn make(self, urls: Vec<String>) -> Result<()> {
         let (mut at, mut said) = (0, BTreeMap::new());
         let mut tries = tokio::time::interval(Duration::from_millis(50));
@@ -82,19 +82,22 @@ impl Change {
                     let mut client = Client::connect(url).await?;
                     if !self.is_made(&table(&mut client).await?) {
                         self.ask(&mut client).await?;
-                        ensure!(self.is_made(&table(&mut client).await?), "it was answered and not made");
+                        ensure!(
+                            self.is_made(&table(&mut client).await?),
+                            "the change was acknowledged but not applied"
+                        );
                     }
                     Ok::<_, anyhow::Error>(())
                 };
                 match timeout(ANSWER, once).await {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => *said.entry(format!("{error:#}")).or_insert(0) += 1,
-                    Err(_) => *said.entry("no answer".to_owned()).or_insert(0) += 1,
+                    Err(_) => *said.entry("no response".to_owned()).or_insert(0) += 1,
                 }
             }
         };
         if timeout(CHANGE, all).await.is_err() {
-            bail!("{self:?} is not made: {said:#?}");
+            bail!("{self:?} did not complete: {said:#?}");
         }
         Ok(())
     }
@@ -105,7 +108,7 @@ async fn table(client: &mut Client) -> Result<Vec<pb::Member>> {
     Ok(list.into_inner().members)
 }
 
-/// What was done.
+/// Event counts of a round.
 #[derive(Debug, Default)]
 struct Done {
     changes: usize,
@@ -117,10 +120,10 @@ struct Done {
 
 struct Round {
     cluster: Growing,
-    /// Places of those that are members, in the order in which they came.
+    /// Indexes of the current members, in join order.
     members: Vec<usize>,
     next: usize,
-    /// Client endpoints of all that will ever be.
+    /// Client endpoints of all current and future members.
     urls: Vec<String>,
     leaders: Leaders,
     rng: ChaCha8Rng,
@@ -130,13 +133,13 @@ struct Round {
 impl Round {
     fn begin(seed: u64) -> Result<Self> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        // Without the check nothing waits until everybody has been connected for five seconds.
+        // Without the strict check, changes do not wait for five seconds of stable connections.
         let strict = format!("--strict-reconfig-check={}", rng.random_range(0..3) == 0);
         let mut cluster = Growing::begin(Kind::Conclave, &[&strict])?;
         for n in 1..PLACES {
             let (client, peer) = free_ports()?;
             let name = format!("m{}", n + 1);
-            // Whom it asks is known when it comes.
+            // The peers to contact are set when it joins.
             cluster.plan(&name, client, peer, &format!("{name}=http://{peer}"), &[&strict]);
         }
         let urls: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
@@ -148,14 +151,14 @@ impl Round {
         format!("http://{}", self.cluster.members[n].peer)
     }
 
-    /// The id of a place, as the cluster has it.
+    /// Returns the member ID for index `n`.
     async fn id(&self, n: usize) -> Result<u64> {
         let peer = self.peer(n);
         let find = async || {
-            let mut last = anyhow::anyhow!("nobody to ask");
+            let mut last = anyhow::anyhow!("no member to query");
             for place in &self.members {
                 let ask = async { table(&mut self.cluster.client(*place).await?).await };
-                match timeout(ANSWER, ask).await.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer"))) {
+                match timeout(ANSWER, ask).await.unwrap_or_else(|_| Err(anyhow::anyhow!("no response"))) {
                     Ok(all) => {
                         let found = all.iter().find(|member| member.peer_ur_ls.contains(&peer));
                         return Ok(found.with_context(|| format!("{peer} is not in {all:?}"))?.id);
@@ -165,10 +168,10 @@ impl Round {
             }
             Err(last)
         };
-        eventually("an id", find).await
+        eventually("missing ID", find).await
     }
 
-    /// Makes a change while somebody dies; `subject`: whom it is about.
+    /// Makes a change to member `subject` while members are being killed.
     async fn change(&mut self, change: Change, subject: usize, leaves: bool) -> Result<()> {
         let urls = self.members.iter().map(|n| self.urls[*n].clone()).collect();
         let what = format!("{change:?}");
@@ -179,7 +182,7 @@ impl Round {
         Ok(())
     }
 
-    /// Kills somebody at a random moment, or nobody, and starts him again a random time later.
+    /// Kills up to two members at random times, restarting each after a random delay.
     async fn strike(&mut self, subject: usize, leaves: bool) -> Result<()> {
         for _ in 0..self.rng.random_range(0..3) {
             hold(self.rng.random_range(0..250)).await;
@@ -205,7 +208,7 @@ impl Round {
         Ok(())
     }
 
-    /// One more member: as a voter at once, or by way of a learner, which may stay one.
+    /// Adds a voter, or a learner that is optionally promoted.
     async fn add(&mut self, learner: bool, promote: bool) -> Result<usize> {
         let n = self.next;
         self.next += 1;
@@ -216,9 +219,9 @@ impl Round {
         self.strike(n, false).await?;
         let peer = self.peer(n);
         let through = self.members[0];
-        eventually("a newcomer that has said its name", async || {
+        eventually("published name of the new member", async || {
             let all = table(&mut self.cluster.client(through).await?).await?;
-            let found = all.iter().find(|member| member.peer_ur_ls.contains(&peer)).context("it is there")?;
+            let found = all.iter().find(|member| member.peer_ur_ls.contains(&peer)).context("not found")?;
             ensure!(!found.name.is_empty(), "{found:?}");
             Ok(())
         })
@@ -231,12 +234,12 @@ impl Round {
         Ok(n)
     }
 
-    /// One less; it ends with what it has.
+    /// Removes a random member, which exits and keeps its data.
     async fn remove(&mut self) -> Result<()> {
         let n = self.members[self.rng.random_range(0..self.members.len())];
         let id = self.id(n).await?;
         let stay: Vec<_> = self.members.iter().copied().filter(|place| *place != n).collect();
-        // Those who stay are asked, for who goes may go without a word.
+        // Use the remaining members, because the removed one may exit without responding.
         self.members.clone_from(&stay);
         self.change(Change::Remove(id), n, true).await?;
         self.has_left(n).await
@@ -262,20 +265,20 @@ impl Round {
         Ok(())
     }
 
-    /// All members run, and hold the same at a revision that all have, while clients write.
+    /// Checks, while clients write, that all members run and agree at a common revision.
     async fn agree(&mut self) -> Result<()> {
         for n in &self.members {
             let member = &mut self.cluster.members[*n];
-            let server = member.server.as_mut().with_context(|| format!("{} runs", member.name))?;
+            let server = member.server.as_mut().with_context(|| format!("{} is not running", member.name))?;
             if let Some(status) = server.ended()? {
-                bail!("{} ended by itself ({status})\n{}", member.name, server.log());
+                bail!("{} exited unexpectedly ({status})\n{}", member.name, server.log());
             }
         }
-        eventually("the same hash on all members", async || {
+        eventually("equal hash on all members", async || {
             let ask = async |n: usize, revision: i64| -> Result<(i64, u32, i64)> {
                 let mut client = self.cluster.client(n).await?;
                 let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
-                Ok((hash.header.context("a header")?.revision, hash.hash, hash.compact_revision))
+                Ok((hash.header.context("missing header")?.revision, hash.hash, hash.compact_revision))
             };
             let mut least = i64::MAX;
             for n in &self.members {
@@ -295,16 +298,16 @@ impl Round {
     async fn work(&mut self, writers: &Writers) -> Result<()> {
         for size in [3, 5, 3, 1] {
             if size == 5 {
-                self.replace().await.context("a replacement")?;
+                self.replace().await.context("member replacement")?;
                 writers.more(WRITERS).await?;
             }
             while self.members.len() < size {
                 let learner = self.rng.random();
-                self.add(learner, learner).await.with_context(|| format!("on the way up to {size}"))?;
+                self.add(learner, learner).await.with_context(|| format!("growing to {size}"))?;
                 writers.more(WRITERS).await?;
             }
             while self.members.len() > size {
-                self.remove().await.with_context(|| format!("on the way down to {size}"))?;
+                self.remove().await.with_context(|| format!("shrinking to {size}"))?;
                 writers.more(WRITERS).await?;
             }
             self.agree().await.with_context(|| format!("as {size}"))?;
@@ -313,7 +316,7 @@ impl Round {
     }
 }
 
-/// Time passes: here it is what is wanted, and stands for no condition.
+/// A deliberate delay for timing faults, not a wait for a condition.
 async fn hold(ms: u64) {
     let _ = timeout(Duration::from_millis(ms), std::future::pending::<()>()).await;
 }
@@ -352,13 +355,13 @@ fn seed() -> u64 {
 }
 
 #[tokio::test]
-async fn members_come_and_go_and_die() -> Result<()> {
+async fn resizing_survives_random_kills() -> Result<()> {
     round(seed()).await.map(drop)
 }
 
 #[tokio::test]
 #[ignore = "long: a minute a round"]
-async fn members_come_and_go_and_die_many_times() -> Result<()> {
+async fn resizing_survives_random_kills_over_many_seeds() -> Result<()> {
     let (first, mut all) = (seed(), Done::default());
     for seed in first..first + ROUNDS {
         let done = round(seed).await?;
@@ -368,7 +371,7 @@ async fn members_come_and_go_and_die_many_times() -> Result<()> {
         all.newcomers += done.newcomers;
         all.leavers += done.leavers;
     }
-    // A nemesis that hits nobody proves nothing.
+    // Every kind of victim must have been killed at least once.
     let all_happened = all.leaders > 0 && all.newcomers > 0 && all.leavers > 0;
     ensure!(all_happened, "{all:?}");
     Ok(())

@@ -1,4 +1,4 @@
-//! Power cuts on real file systems, a few of them in each `make test`; `make verify` runs a campaign, `make power` any.
+//! Runs a few power losses on real file systems. `make power` runs longer campaigns.
 
 use std::process::Command;
 
@@ -11,11 +11,11 @@ fn power(args: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn three_members_lose_their_power() -> Result<()> {
+fn three_members_survive_power_loss() -> Result<()> {
     power(&["--rounds=1", "--cuts=3", "--members=3", "--load=histories", "--short"])
 }
 
 #[test]
-fn a_single_member_loses_its_power() -> Result<()> {
+fn a_single_member_survives_power_loss() -> Result<()> {
     power(&["--rounds=1", "--cuts=3", "--members=1", "--load=floods", "--short"])
 }

@@ -1,6 +1,6 @@
-//! Clusters that are lost and made again, from a backup and from the last member, by the real programs.
+//! Rebuilds lost clusters from a backup and from the last member, using the real binaries.
 //!
-//! *Not here*: damaged files and what becomes of each table, which the room `restore` tests by itself.
+//! The `restore` module's unit tests cover damaged files and individual tables.
 
 use std::{fs, path::Path, process::Command};
 
@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const BUMP: i64 = 1_000_000_000;
-/// Points of a run of `make test`; `CONCLAVE_CRASH_POINTS` asks for more, and `all` for every one.
+/// Default number of crash points. Set `CONCLAVE_CRASH_POINTS` to a number or `all` for more.
 const SAMPLE: usize = 5;
 
 fn ctl(args: &[&str]) -> Result<Ended> {
@@ -38,7 +38,7 @@ fn refused(args: &[&str]) -> Result<String> {
     Ok(ended.stderr)
 }
 
-/// Folders that stay when members end, and no proxies: a port is open only while its member runs.
+/// Uses persistent directories and no proxies, so that a port is open only while its member runs.
 fn lay_out(folder: &Path, size: usize, seed: u64) -> Result<Cluster> {
     let place = |_| free_ports().map(|(client, peer)| Place { client, peer, under: Vec::new() });
     let places = (0..size).map(place).collect::<Result<_>>()?;
@@ -59,7 +59,7 @@ fn kill_all(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What a restore of one member of this cluster is told.
+/// Returns the arguments that restore member `n`.
 fn restore(cluster: &Cluster, n: usize, file: &str, token: &str) -> Vec<String> {
     let named = |n: usize| format!("{}=http://{}", cluster.members[n].name, cluster.members[n].advertise);
     let initial: Vec<_> = all_of(cluster).into_iter().map(named).collect();
@@ -83,8 +83,8 @@ fn words(args: &[String]) -> Vec<&str> {
 async fn put(client: &mut Client, key: &str, value: &str, lease: i64) -> Result<i64> {
     let request =
         pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..Default::default() };
-    let answer = in_time("an answer to a put", client.kv.put(request)).await??;
-    Ok(answer.into_inner().header.context("a header")?.revision)
+    let answer = in_time("put response", client.kv.put(request)).await??;
+    Ok(answer.into_inner().header.context("missing header")?.revision)
 }
 
 async fn range(client: &mut Client, revision: i64) -> Result<pb::RangeResponse, tonic::Status> {
@@ -92,7 +92,7 @@ async fn range(client: &mut Client, revision: i64) -> Result<pb::RangeResponse, 
     Ok(client.kv.range(request).await?.into_inner())
 }
 
-/// A history with overwritten and deleted keys, a compaction and a lease; what a read of all answers.
+/// Writes overwritten and deleted keys, a compaction and a lease, and returns all keys.
 async fn fill(url: &str) -> Result<pb::RangeResponse> {
     let mut client = Client::connect(url).await?;
     let lease = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 3_600, id: 77 }).await?.into_inner().id;
@@ -106,16 +106,16 @@ async fn fill(url: &str) -> Result<pb::RangeResponse> {
     Ok(range(&mut client, 0).await?)
 }
 
-/// Everything that was there is there; clients that knew the old cluster are told; writes go on.
+/// Checks that all keys are restored, old revisions are rejected, and writes succeed.
 async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
-    let old = before.header.as_ref().context("a header")?;
+    let old = before.header.as_ref().context("missing header")?;
     let mut client = Client::connect(url).await?;
-    let after = eventually("an answer", async || Ok(range(&mut Client::connect(url).await?, 0).await?)).await?;
-    let header = after.header.context("a header")?;
-    ensure!(after.kvs == before.kvs, "other keys than before");
+    let after = eventually("no response", async || Ok(range(&mut Client::connect(url).await?, 0).await?)).await?;
+    let header = after.header.context("missing header")?;
+    ensure!(after.kvs == before.kvs, "the restored keys differ");
     ensure!(header.revision >= old.revision + BUMP, "revision {} after {}", header.revision, old.revision);
-    ensure!(header.cluster_id != old.cluster_id && header.member_id != old.member_id, "the same ids");
-    let past = range(&mut client, old.revision).await.err().context("a read at an old revision is answered")?;
+    ensure!(header.cluster_id != old.cluster_id && header.member_id != old.member_id, "the IDs did not change");
+    let past = range(&mut client, old.revision).await.err().context("a read at an old revision succeeded")?;
     ensure!(past.message() == "etcdserver: mvcc: required revision has been compacted", "{past}");
 
     let began = old.revision + BUMP;
@@ -129,16 +129,16 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
         };
         let request = pb::watch_request::RequestUnion::CreateRequest(create);
         requests.send(pb::WatchRequest { request_union: Some(request) }).await?;
-        let created = in_time("an answer", answers.message()).await??.context("an answer")?;
+        let created = in_time("no response", answers.message()).await??.context("no response")?;
         ensure!(created.created, "{created:?}");
         if told > 0 {
-            let canceled = in_time("a cancellation", answers.message()).await??.context("an answer")?;
+            let canceled = in_time("watch cancellation", answers.message()).await??.context("no response")?;
             ensure!(canceled.canceled && canceled.compact_revision == told, "{canceled:?}");
         } else {
             let revision = put(&mut client, "after", "x", 0).await?;
             ensure!(revision == header.revision + 1, "revision {revision}");
-            let event = in_time("an event", answers.message()).await??.context("an answer")?;
-            let first = event.events.first().and_then(|event| event.kv.clone()).context("an event")?;
+            let event = in_time("watch event", answers.message()).await??.context("no response")?;
+            let first = event.events.first().and_then(|event| event.kv.clone()).context("watch event")?;
             ensure!(first.mod_revision == began + 1, "{first:?}");
         }
     }
@@ -148,13 +148,13 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
 }
 
 #[tokio::test]
-async fn one_member_comes_back_from_a_backup() -> Result<()> {
+async fn one_member_is_restored_from_a_backup() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = lay_out(folder.path(), 1, 1)?;
     cluster.start_members(&[0])?;
     let before = fill(&cluster.members[0].url()).await?;
     let backup = folder.path().join("backup");
-    // The tool that people have does it, too.
+    // etcdctl can save the snapshot too.
     let saved = Bare::new(cluster.members[0].client).run(&["snapshot", "save", &backup.display().to_string()], "")?;
     ensure!(saved.success, "{saved:?}");
     let args = restore(&cluster, 0, &backup.display().to_string(), "t");
@@ -168,7 +168,7 @@ async fn one_member_comes_back_from_a_backup() -> Result<()> {
     ensure!(text.contains("of the new cluster"), "{text}");
     cluster.start_members(&[0])?;
     check(&cluster.members[0].url(), &before).await?;
-    // It is a member as any other: it stops and starts.
+    // The restored member restarts normally.
     cluster.kill(0)?;
     cluster.start_members(&[0])?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
@@ -178,7 +178,7 @@ async fn one_member_comes_back_from_a_backup() -> Result<()> {
 }
 
 #[tokio::test]
-async fn three_members_come_back_from_a_backup() -> Result<()> {
+async fn three_members_are_restored_from_a_backup() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = lay_out(folder.path(), 3, 2)?;
     cluster.start_members(&[0, 1, 2])?;
@@ -195,7 +195,7 @@ async fn three_members_come_back_from_a_backup() -> Result<()> {
     check(&cluster.members[0].url(), &before).await?;
     cluster.agree().await?;
 
-    // A machine whose init step restores whenever its disk is empty must not come back beside the others.
+    // A member that restores again after losing its disk must not rejoin the cluster.
     cluster.kill(2)?;
     fs::remove_dir_all(&cluster.members[2].data_dir)?;
     done(&words(&restore(&cluster, 2, &backup, "second")))?;
@@ -212,8 +212,8 @@ async fn three_members_come_back_from_a_backup() -> Result<()> {
 }
 
 async fn says(cluster: &Cluster, n: usize, text: &str) -> Result<()> {
-    eventually("word of it in the log", async || {
-        let log = cluster.members[n].server.as_ref().context("it runs")?.log();
+    eventually("expected log message", async || {
+        let log = cluster.members[n].server.as_ref().context("the member is not running")?.log();
         ensure!(log.contains(text), "{log}");
         Ok(())
     })
@@ -221,7 +221,7 @@ async fn says(cluster: &Cluster, n: usize, text: &str) -> Result<()> {
 }
 
 async fn ends_with(cluster: &mut Cluster, n: usize, code: i32) -> Result<()> {
-    let server = cluster.members[n].server.as_mut().context("it was started")?;
+    let server = cluster.members[n].server.as_mut().context("the member was not started")?;
     let mut status = None;
     let mut looks = tokio::time::interval(std::time::Duration::from_millis(20));
     let end = async {
@@ -231,7 +231,7 @@ async fn ends_with(cluster: &mut Cluster, n: usize, code: i32) -> Result<()> {
         }
         Ok::<_, anyhow::Error>(())
     };
-    in_time("end of a member that must not run", end).await.with_context(|| server.log())??;
+    in_time("exit of the rejected member", end).await.with_context(|| server.log())??;
     let log = server.log();
     cluster.members[n].server = None;
     ensure!(status.and_then(|status| status.code()) == Some(code), "{status:?}\n{log}");
@@ -271,7 +271,7 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
     grows(&mut cluster, folder.path(), before.count + 2).await
 }
 
-/// While others could make a majority it is refused, whatever is said; and refusing changes nothing.
+/// Checks that recovery is rejected, without side effects, while the other members could form a majority.
 async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
     let data = format!("--data-dir={}", cluster.members[2].data_dir.display());
     let recover = ["recover", "--new-cluster", &data];
@@ -283,9 +283,9 @@ async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
     let text = refused(&anyway)?;
     ensure!(text.contains("it has a leader"), "{text}");
     cluster.kill(1)?;
-    eventually("a member without a leader", async || {
+    eventually("report of a lost leader", async || {
         let status = Client::connect(&cluster.members[0].url()).await?.maintenance.status(pb::StatusRequest {}).await?;
-        ensure!(status.into_inner().leader == 0, "it has one");
+        ensure!(status.into_inner().leader == 0, "no cluster settings");
         Ok(())
     })
     .await?;
@@ -300,7 +300,7 @@ async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
     kill_all(cluster)
 }
 
-/// The machine that was lost gets a place in the new cluster.
+/// Adds the lost machine to the new cluster.
 async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
     fs::remove_dir_all(&cluster.members[1].data_dir)?;
     let url = format!("http://{}", cluster.members[1].advertise);
@@ -325,7 +325,7 @@ async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
     ]);
     let log = fs::File::create(folder.join("joined.log"))?;
     let mut child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-    let joined = eventually("a member that joined", async || {
+    let joined = eventually("joined member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;
         let all = range(&mut client, 0).await?;
         ensure!(all.count == keys, "{} keys", all.count);
@@ -337,8 +337,8 @@ async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
     joined.with_context(|| fs::read_to_string(folder.join("joined.log")).unwrap_or_default())
 }
 
-/// The command, killed when it is about to make its n-th call that changes a file under `under`; the calls it came to. It
-/// ends by itself if it makes fewer: the store's own threads make some more or less each time.
+/// Kills the command at its n-th call that changes a file under `under`, and returns the calls seen. It may finish
+/// first, because the number of background calls varies.
 fn killed_at(n: usize, under: &Path, args: &[&str]) -> Result<usize> {
     let count = tempfile::NamedTempFile::new()?;
     let mut command = Command::new(peers()?.join("killat"));
@@ -347,11 +347,11 @@ fn killed_at(n: usize, under: &Path, args: &[&str]) -> Result<usize> {
     command.arg(conclavectl()?).args(args);
     let ended = run_to_end(command)?;
     let reached = fs::read_to_string(count.path())?.trim().parse()?;
-    ensure!(reached == n || ended.status.success(), "it came to call {reached} of {n}: {}", ended.stderr);
+    ensure!(reached == n || ended.status.success(), "reached call {reached} of {n}: {}", ended.stderr);
     Ok(reached)
 }
 
-/// Which calls to die at: all, those that `CONCLAVE_CRASH_AT` names, or one from each stretch.
+/// Returns the crash points: all, those in `CONCLAVE_CRASH_AT`, or one per range.
 fn points(total: usize) -> Result<Vec<usize>> {
     if let Ok(named) = std::env::var("CONCLAVE_CRASH_AT") {
         return named.split(',').map(|n| Ok(n.parse()?)).collect();
@@ -367,19 +367,19 @@ fn points(total: usize) -> Result<Vec<usize>> {
     Ok((0..sample).map(|s| rng.random_range(s * total / sample + 1..=(s + 1) * total / sample)).collect())
 }
 
-/// A folder on which no member starts, unless the work was done to its end.
+/// Returns whether a member would start on this directory.
 fn starts(path: &Path) -> Result<bool> {
     match DataDir::open(path) {
         Ok(Opened::Existing(_)) => Ok(true),
         Err(DataDirError::Unfinished { .. }) => Ok(false),
-        // Dead before the first change.
+        // Killed before the first change.
         Ok(Opened::Fresh(_)) => Ok(false),
         Err(other) => Err(other.into()),
     }
 }
 
 #[tokio::test]
-async fn a_restore_killed_at_any_call_is_done_again() -> Result<()> {
+async fn a_restore_killed_at_any_call_can_be_repeated() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = lay_out(folder.path(), 1, 4)?;
     cluster.start_members(&[0])?;
@@ -396,21 +396,24 @@ async fn a_restore_killed_at_any_call_is_done_again() -> Result<()> {
         fs::remove_dir_all(&data)?;
         let ended = killed_at(n, &data, &words(&args))? < n;
         let whole = starts(&data)?;
-        ensure!(whole || !ended, "no member would start on what a restore left that ended");
-        // Only the last call comes behind the end of the work; which number it has differs a little.
-        ensure!(!whole || n > total - total / 8, "a member would start on what call {n} of about {total} left");
+        ensure!(whole || !ended, "a completed restore left an unusable directory");
+        // Only the last call follows completion, and its number varies slightly.
+        ensure!(
+            !whole || n > total - total / 8,
+            "a kill at call {n} of about {total} left a directory that would start"
+        );
         if !whole {
-            done(&words(&args)).with_context(|| format!("after a death at call {n}"))?;
+            done(&words(&args)).with_context(|| format!("after a kill at call {n}"))?;
         }
-        cluster.start_members(&[0]).with_context(|| format!("after a death at call {n}"))?;
-        check(&cluster.members[0].url(), &before).await.with_context(|| format!("after a death at call {n}"))?;
+        cluster.start_members(&[0]).with_context(|| format!("after a kill at call {n}"))?;
+        check(&cluster.members[0].url(), &before).await.with_context(|| format!("after a kill at call {n}"))?;
         kill_all(&mut cluster)?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_recovery_killed_at_any_call_is_done_again() -> Result<()> {
+async fn a_recovery_killed_at_any_call_can_be_repeated() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = lay_out(folder.path(), 1, 5)?;
     cluster.start_members(&[0])?;
@@ -427,14 +430,14 @@ async fn a_recovery_killed_at_any_call_is_done_again() -> Result<()> {
         copy(&kept, &data)?;
         killed_at(n, &data, &args)?;
         let begun = !starts(&data)?;
-        // Before it began the folder is the old member's; at its end it is the new one's.
+        // The directory belongs to the old member before recovery starts, and to the new one after it ends.
         let new = fs::read_to_string(data.join("identity"))?.contains("\"recovered\"");
-        ensure!(begun || new || n < total / 2, "a death at call {n} of {total} left neither the old nor the new");
+        ensure!(begun || new || n < total / 2, "a kill at call {n} of {total} left neither the old nor the new member");
         if begun || !new {
-            done(&args).with_context(|| format!("after a death at call {n}"))?;
+            done(&args).with_context(|| format!("after a kill at call {n}"))?;
         }
-        cluster.start_members(&[0]).with_context(|| format!("after a death at call {n}"))?;
-        check(&cluster.members[0].url(), &before).await.with_context(|| format!("after a death at call {n}"))?;
+        cluster.start_members(&[0]).with_context(|| format!("after a kill at call {n}"))?;
+        check(&cluster.members[0].url(), &before).await.with_context(|| format!("after a kill at call {n}"))?;
         kill_all(&mut cluster)?;
     }
     Ok(())

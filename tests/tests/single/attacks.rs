@@ -1,5 +1,5 @@
-//! Attacks on each listener of the real binary. Each attack has the limit that it is about set low, and a client that behaves
-//! goes on meanwhile, on the connection that it has.
+//! Tests the limits of each listener with abusive clients. Each test lowers the relevant limit, while a well-behaved
+//! client keeps using its connection.
 
 use std::{
     fs,
@@ -26,16 +26,16 @@ use tokio::{
     net::TcpSocket,
 };
 
-/// The longest put that a busy machine excuses. Whoever waits for an attacker waits longer.
+/// The longest acceptable put on a busy machine. A put blocked by the abusive client would take longer.
 const SLOW: Duration = Duration::from_secs(3);
 
-/// Limits of one second are over by then, and the usual ones, of ten, are not.
+/// Long enough for one-second limits to expire, but not the ten-second defaults.
 const SOON: Duration = Duration::from_secs(8);
 
-/// What attacks HTTP/2 itself is tried on both that speak it.
+/// Protocol-level tests run against both HTTP/2 implementations.
 const SPEAKERS: [&str; 2] = ["--http2=own", "--http2=hyper"];
 
-/// A server with a listener of each kind, and one for a client that behaves.
+/// A server with a listener of each kind, and one for the well-behaved client.
 struct Doors {
     server: Server,
     all: [(&'static str, SocketAddr); 4],
@@ -73,7 +73,7 @@ fn certificates(folder: &Path) -> Result<Vec<String>> {
     Ok([pair(""), pair("peer-")].concat())
 }
 
-/// A client that behaves: it writes on one connection, one put after the other, and must not notice anything.
+/// A well-behaved client that puts sequentially on one connection and must be unaffected.
 struct Regular(Receiver<Result<Duration>>);
 
 impl Regular {
@@ -87,7 +87,7 @@ impl Regular {
                     Ok(client) => client,
                     Err(error) => return drop(told.send(Err(error))),
                 };
-                // Whoever started it ends it by going away.
+                // The loop ends when the receiver is dropped.
                 loop {
                     let began = Instant::now();
                     let put = client.kv.put(pb::PutRequest { key: "regular".into(), ..Default::default() }).await;
@@ -100,7 +100,7 @@ impl Regular {
         Self(puts)
     }
 
-    /// All that it did since this was last asked went well and fast, and so does what comes now.
+    /// Checks that all puts since the last call, and the next few, succeed promptly.
     fn goes_on(&self) -> Result<()> {
         let before: Vec<_> = self.0.try_iter().collect();
         let next = (0..20).map(|_| self.0.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(anyhow!("no more puts"))));
@@ -112,7 +112,7 @@ impl Regular {
     }
 }
 
-/// Waits until the server has ended a connection, and gives it `more` from time to time.
+/// Waits until the server closes the connection, periodically sending `more`.
 fn until_ended(stream: &mut TcpStream, more: &[u8]) -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_millis(100)))?;
     let began = Instant::now();
@@ -132,10 +132,10 @@ fn until_ended(stream: &mut TcpStream, more: &[u8]) -> Result<()> {
 }
 
 #[test]
-fn handshakes_that_do_not_end() -> Result<()> {
+fn incomplete_handshakes_time_out() -> Result<()> {
     let doors = Doors::open("https", &["--tls-handshake-timeout=1s"])?;
     let regular = Regular::start(&doors.server);
-    // The head of a record with a hello of 512 bytes, of which the first few come.
+    // The header of a record with a 512-byte ClientHello, and only its first bytes.
     let half = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
     for (name, address) in doors.all {
         let open = |n: usize| -> Result<TcpStream> {
@@ -154,9 +154,9 @@ fn handshakes_that_do_not_end() -> Result<()> {
     Ok(())
 }
 
-/// Slowly, byte by byte, and over HTTP/1 and HTTP/2.
+/// Sends headers slowly over HTTP/1 and HTTP/2.
 #[test]
-fn headers_that_do_not_end() -> Result<()> {
+fn incomplete_headers_time_out_on_every_listener() -> Result<()> {
     let doors = Doors::open("http", &["--request-header-timeout=1s"])?;
     let regular = Regular::start(&doors.server);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -177,7 +177,7 @@ fn headers_that_do_not_end() -> Result<()> {
                 let attack = move || -> Result<()> {
                     let mut stream = TcpStream::connect(address)?;
                     stream.write_all(beginning)?;
-                    // Another frame than one of headers would be an error at once.
+                    // Any frame other than a continuation would fail immediately.
                     let more: &[u8] = if what.ends_with("end") { &[] } else { b"a" };
                     until_ended(&mut stream, more).with_context(|| format!("{what}, {name}"))
                 };
@@ -189,12 +189,12 @@ fn headers_that_do_not_end() -> Result<()> {
     regular.goes_on()
 }
 
-/// A connection from one of this host's addresses, kept open after an answer came; nothing if it was refused.
+/// Connects from a loopback address and keeps the connection after a response. Returns `None` if it is rejected.
 async fn served(from: [u8; 4], to: SocketAddr) -> Result<Option<tokio::net::TcpStream>> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
     let mut stream = socket.connect(to).await?;
-    // Who is refused may learn it only here.
+    // A rejection may only show up here.
     let _ = stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await;
     let mut answer = [0; 9];
     match stream.read_exact(&mut answer).await {
@@ -207,7 +207,7 @@ async fn served(from: [u8; 4], to: SocketAddr) -> Result<Option<tokio::net::TcpS
 }
 
 #[tokio::test]
-async fn a_storm_of_connections() -> Result<()> {
+async fn connection_limits_are_enforced() -> Result<()> {
     let limits = ["--max-connections=60", "--max-connections-per-address=25", "--request-header-timeout=100s"];
     let doors = Doors::open("http", &limits)?;
     let regular = Regular::start(&doors.server);
@@ -220,22 +220,22 @@ async fn a_storm_of_connections() -> Result<()> {
         for _ in 0..200 {
             held.extend(served([127, 0, 0, from], to).await?);
         }
-        ensure!(held.len() - before == expected, "from {from}: {} and not {expected}", held.len() - before);
+        ensure!(held.len() - before == expected, "from {from}: got {}, expected {expected}", held.len() - before);
         regular.goes_on()?;
     }
-    ensure!(served(mine, clients).await?.is_none(), "there is no place for anybody");
-    // Probes and members have places of their own.
+    ensure!(served(mine, clients).await?.is_none(), "a connection beyond the limit was served");
+    // Probes and peers have separate limits.
     for (name, address) in &doors.all[2..] {
         ensure!(served(mine, *address).await?.is_some(), "{name}");
     }
     drop(held);
-    eventually("place after the storm", async || served(mine, clients).await?.context("refused")).await?;
+    eventually("free connection slot", async || served(mine, clients).await?.context("refused")).await?;
     regular.goes_on()
 }
 
 /// CVE-2023-44487 (rapid reset), CVE-2025-8671 (the server is made to reset), CVE-2024-27316 (continuations), and pings.
 #[test]
-fn streams_and_frames_that_cost_only_the_server() -> Result<()> {
+fn frame_floods_do_not_disturb_other_clients() -> Result<()> {
     SPEAKERS.into_iter().try_for_each(|speaker| cost_only_the_server(speaker).context(speaker))
 }
 
@@ -249,16 +249,16 @@ fn cost_only_the_server(speaker: &str) -> Result<()> {
     let each =
         |then: &dyn Fn(u32) -> Vec<u8>| (0..30).flat_map(|n| [call(2 * n + 1), then(2 * n + 1)].concat()).collect();
     let reset = |id| http2::frame(http2::RST_STREAM, 0, id, &8_u32.to_be_bytes());
-    // More than a window can hold: an error of the stream.
+    // Overflowing the window causes a stream error.
     let overflow = |id| http2::frame(http2::WINDOW_UPDATE, 0, id, &0x7fff_ffff_u32.to_be_bytes());
-    // A header named x whose value has 127 letters, which come one by one.
+    // A header named x with a 127-byte value, sent one byte at a time.
     let beginning = [&http2::headers("/x")[..], &[0, 1, b'x', 0x7f, 0]].concat();
     let unended = http2::frame(http2::HEADERS, 0, 1, &beginning);
     let attacks: [(&str, Vec<u8>); 5] = [
         ("rapid reset", each(&reset)),
         ("made to reset", each(&overflow)),
         ("continuations", [unended, http2::frame(http2::CONTINUATION, 0, 1, b"a").repeat(100)].concat()),
-        ("more calls than there may be", each(&|_| Vec::new())),
+        ("too many concurrent calls", each(&|_| Vec::new())),
         ("pings", http2::frame(http2::PING, 0, 0, &[7; 8]).repeat(30)),
     ];
     for (name, address) in doors.all {
@@ -278,13 +278,13 @@ fn cost_only_the_server(speaker: &str) -> Result<()> {
 
 fn resident_bytes(server: &Server) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{}/statm", server.pid()))?;
-    let pages: u64 = text.split(' ').nth(1).context("the second number")?.parse()?;
+    let pages: u64 = text.split(' ').nth(1).context("missing second number")?.parse()?;
     Ok(pages * rustix::param::page_size() as u64)
 }
 
-/// Each of these frames wants an answer. Whoever takes none is not read from any more, and costs no memory.
+/// Each frame needs an acknowledgement. The server stops reading from a client that reads none.
 #[test]
-fn settings_whose_answers_nobody_reads() -> Result<()> {
+fn unread_settings_acks_use_bounded_memory() -> Result<()> {
     SPEAKERS.into_iter().try_for_each(|speaker| answers_nobody_reads(speaker).context(speaker))
 }
 
@@ -297,22 +297,22 @@ fn answers_nobody_reads(speaker: &str) -> Result<()> {
     for (name, address) in doors.all {
         let mut connection = Connection::open(address)?;
         connection.set_patience(Duration::from_secs(1))?;
-        // It may take them all, or stop reading: both are well.
+        // The server may read all frames or stop reading.
         let _ = connection.write(&frames);
         regular.goes_on().with_context(|| name)?;
         let grown = resident_bytes(&doors.server)?.saturating_sub(before);
-        ensure!(grown < 64 << 20, "{name}: {grown} bytes more");
+        ensure!(grown < 64 << 20, "{name}: memory grew by {grown} bytes");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn headers_that_are_too_large() -> Result<()> {
+async fn oversized_headers_are_rejected() -> Result<()> {
     let doors = Doors::open("http", &["--max-header-bytes=8192"])?;
     for (name, address) in doors.all {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        // In one piece: the answer comes before the end of the request, and with it the end of the connection.
+        // Use one write, because the server responds and closes before the request ends.
         let request = format!("GET /version HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "a".repeat(8_200));
         stream.write_all(request.as_bytes())?;
         let mut answer = [0; 12];
@@ -330,7 +330,7 @@ async fn headers_that_are_too_large() -> Result<()> {
 }
 
 #[tokio::test]
-async fn watchers_without_number() -> Result<()> {
+async fn watcher_limits_are_enforced() -> Result<()> {
     let doors = Doors::open("http", &["--max-watchers=5", "--max-watchers-per-connection=3"])?;
     let (mut told, mut open) = (Vec::new(), Vec::new());
     for _ in 0..2 {
@@ -340,7 +340,7 @@ async fn watchers_without_number() -> Result<()> {
             for _ in 0..2 {
                 let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
                 requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
-                told.push(responses.message().await?.context("an answer")?.cancel_reason);
+                told.push(responses.message().await?.context("no response")?.cancel_reason);
             }
             open.push((requests, responses));
         }
@@ -351,9 +351,9 @@ async fn watchers_without_number() -> Result<()> {
     Ok(())
 }
 
-/// By way of any member, also one that has just started.
+/// The limit holds on every member, including one that has just started.
 #[tokio::test]
-async fn leases_without_number() -> Result<()> {
+async fn the_lease_limit_is_enforced() -> Result<()> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--max-leases=20".to_owned()])?;
     let (urls, follower) = (cluster.urls(), (cluster.leader().await? + 1) % 3);
     let grant = async |url: &str, id| {
@@ -365,7 +365,7 @@ async fn leases_without_number() -> Result<()> {
         assert_eq!(grant(&urls[0], id).await?, full.filter(|_| id > 20), "lease {id}");
     }
     cluster.caught_up().await?;
-    let mut stopped = cluster.members[follower].server.take().context("it runs")?;
+    let mut stopped = cluster.members[follower].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || stopped.stop()).await??;
     cluster.start_members(&[follower])?;
     for url in &urls {
@@ -378,10 +378,10 @@ async fn leases_without_number() -> Result<()> {
     Ok(())
 }
 
-/// Each asks for one key more than the one before, so that no two can share what they are told: 1 GB in all. What nobody takes
-/// stays on the disk.
+/// Each watcher covers one more key than the previous, so responses cannot be shared and total 1 GB. Unread events must
+/// stay on disk.
 #[tokio::test]
-async fn watchers_who_read_nothing() -> Result<()> {
+async fn stalled_watchers_use_bounded_memory() -> Result<()> {
     const WATCHERS: usize = 50;
     let doors = Doors::open("http", &["--watch-outbox-bytes=100000"])?;
     let regular = Regular::start(&doors.server);
@@ -409,12 +409,12 @@ async fn watchers_who_read_nothing() -> Result<()> {
     }
     regular.goes_on()?;
     let grown = resident_bytes(&doors.server)?.saturating_sub(before);
-    ensure!(grown < 300 << 20, "{grown} bytes more");
+    ensure!(grown < 300 << 20, "memory grew by {grown} bytes");
     Ok(())
 }
 
 #[tokio::test]
-async fn transactions_in_transactions() -> Result<()> {
+async fn transaction_nesting_limits_are_enforced() -> Result<()> {
     let doors = Doors::open("http", &["--max-txn-all-ops=50", "--max-txn-depth=2"])?;
     let mut client = Client::connect(&doors.server.url()).await?;
     let get = || Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() });
@@ -423,7 +423,7 @@ async fn transactions_in_transactions() -> Result<()> {
         ..Default::default()
     };
     let nested = |ops: usize, depth: usize| (0..depth).fold(get(), |op, _| Request::RequestTxn(txn(ops, op)));
-    // 6 and 6 * 6 are 42, 7 and 7 * 7 are 56.
+    // 6 + 6 * 6 = 42 and 7 + 7 * 7 = 56.
     for (ops, depth, taken) in [(6, 1, true), (7, 1, false), (1, 2, true), (1, 3, false)] {
         let answer = client.kv.txn(txn(ops, nested(ops, depth))).await;
         let told = answer.as_ref().err().map(tonic::Status::message);
@@ -433,9 +433,9 @@ async fn transactions_in_transactions() -> Result<()> {
     Ok(())
 }
 
-/// Hashing is meant to be slow. It is not everybody's time that it takes.
+/// Password hashing is slow by design.
 #[tokio::test]
-async fn a_flood_of_passwords() -> Result<()> {
+async fn a_password_flood_does_not_delay_other_clients() -> Result<()> {
     let doors = Doors::open("http", &["--password-threads=1"])?;
     let regular = Regular::start(&doors.server);
     let client = Client::connect(&doors.server.url()).await?;
@@ -452,7 +452,7 @@ async fn a_flood_of_passwords() -> Result<()> {
     regular.goes_on()
 }
 
-/// Nanoseconds for which the threads that check passwords have had a processor.
+/// Returns the CPU time of the password threads in nanoseconds.
 fn spent_on_passwords(server: &Server) -> Result<u64> {
     let mut spent = 0;
     for thread in fs::read_dir(format!("/proc/{}/task", server.pid()))? {
@@ -465,23 +465,23 @@ fn spent_on_passwords(server: &Server) -> Result<u64> {
     Ok(spent)
 }
 
-/// Who guesses learns from a refusal neither by its words nor by its time which users there are.
+/// Neither the error text nor the timing may reveal whether a user exists.
 #[tokio::test]
-async fn names_that_are_guessed() -> Result<()> {
+async fn failed_logins_do_not_reveal_user_names() -> Result<()> {
     let doors = Doors::open("http", &["--bcrypt-cost=8"])?;
     let mut client = Client::connect(&doors.server.url()).await?;
     let root = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     client.auth.user_add(root).await?;
     client.auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await?;
     client.auth.auth_enable(pb::AuthEnableRequest {}).await?;
-    // Time of a processor, which others on this machine take nothing of.
+    // Use CPU time, which does not depend on the machine's load.
     let mut spent = [0; 2];
     for round in 0..30 {
         for (name, spent) in ["root", "nobody"].into_iter().zip(&mut spent) {
             let login = pb::AuthenticateRequest { name: name.into(), password: "guess".into() };
             let before = spent_on_passwords(&doors.server)?;
-            let refused = client.auth.authenticate(login).await.expect_err("it is wrong");
-            // The first unknown name of a member's life costs more.
+            let refused = client.auth.authenticate(login).await.expect_err("the password is wrong");
+            // The first unknown name after a start costs more.
             *spent += if round == 0 { 0 } else { spent_on_passwords(&doors.server)? - before };
             let text = "etcdserver: authentication failed, invalid user ID or password";
             ensure!(refused.message() == text, "{name}: {refused:?}");
@@ -492,9 +492,8 @@ async fn names_that_are_guessed() -> Result<()> {
     Ok(())
 }
 
-/// What is refused costs nothing, and who only wants to keep what it has does not notice.
 #[tokio::test]
-async fn more_writes_than_there_may_be() -> Result<()> {
+async fn excess_writes_are_rejected_but_renewals_succeed() -> Result<()> {
     let doors = Doors::open("http", &["--max-writes=10"])?;
     let mut client = Client::connect(&doors.server.url()).await?;
     let lease = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await?.into_inner().id;
@@ -503,7 +502,7 @@ async fn more_writes_than_there_may_be() -> Result<()> {
         let answers = futures::future::join_all((0..1000).map(|_| put())).await;
         let refused: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
         ensure!(refused.iter().all(|why| why.message() == "etcdserver: too many requests"), "{refused:?}");
-        ensure!((1..1000).contains(&refused.len()), "{} of 1000 are refused", refused.len());
+        ensure!((1..1000).contains(&refused.len()), "{} of 1000 were rejected", refused.len());
         Ok(())
     };
     let renew = async || -> Result<()> {
@@ -517,21 +516,21 @@ async fn more_writes_than_there_may_be() -> Result<()> {
     Ok(())
 }
 
-/// The beginning of a message of so many bytes, as gRPC sends it.
+/// Prefixes `message` with a gRPC header that declares `bytes` bytes.
 fn prefixed(bytes: usize, message: &[u8]) -> Result<Vec<u8>> {
     Ok([&[0][..], &u32::try_from(bytes)?.to_be_bytes(), message].concat())
 }
 
-/// A call with a message of so many bytes, of which as many come as there are.
+/// Starts a call that declares `bytes` bytes and sends only `message`.
 fn call(connection: &mut Connection, id: u32, path: &str, bytes: usize, message: &[u8]) -> Result<()> {
     connection.send(http2::HEADERS, END_HEADERS, id, &http2::headers(path))?;
     let flags = if message.len() < bytes { 0 } else { http2::END_STREAM };
     connection.send(http2::DATA, flags, id, &prefixed(bytes, message)?)
 }
 
-/// They take memory as a whole from their first part on, and none that others need.
+/// A request is charged its declared size from its first frame, without starving other clients.
 #[tokio::test]
-async fn requests_that_do_not_end() -> Result<()> {
+async fn incomplete_requests_have_a_memory_limit() -> Result<()> {
     let doors = Doors::open("http", &["--max-incomplete-bytes=3000000"])?;
     let regular = Regular::start(&doors.server);
     let mut client = Client::connect(&doors.server.url()).await?;
@@ -541,9 +540,9 @@ async fn requests_that_do_not_end() -> Result<()> {
     for id in [1, 3, 5] {
         call(&mut silent, id, "/etcdserverpb.KV/Put", 1_200_000, b"begun")?;
     }
-    // The pong shows that they came.
+    // The ping acknowledgement shows that the frames arrived.
     silent.ping()?;
-    let refused = async || client.clone().kv.put(large()).await.err().context("it was taken");
+    let refused = async || client.clone().kv.put(large()).await.err().context("the request was accepted");
     let refused = eventually("refusal", refused).await?;
     ensure!(refused.message() == "etcdserver: too many requests", "{refused:?}");
     let limit = refused.metadata().get("conclave-limit").context("no limit is named")?;
@@ -556,7 +555,7 @@ async fn requests_that_do_not_end() -> Result<()> {
 
 /// An unread list holds only one chunk, so other clients still get theirs.
 #[tokio::test]
-async fn lists_that_nobody_reads() -> Result<()> {
+async fn unread_range_responses_do_not_block_other_readers() -> Result<()> {
     let doors = Doors::open("http", &["--max-reply-bytes=4000000"])?;
     let mut client = Client::connect(&doors.server.url()).await?;
     for n in 0..8 {
@@ -573,9 +572,9 @@ async fn lists_that_nobody_reads() -> Result<()> {
     silent.ping()
 }
 
-/// Its share is used up, and nobody else's. What it holds it may go on to hold.
+/// Other users and lease renewals are unaffected.
 #[tokio::test]
-async fn a_user_who_asks_too_often() -> Result<()> {
+async fn a_user_is_rate_limited() -> Result<()> {
     let doors = Doors::open("http", &["--max-requests-per-user=10", "--bcrypt-cost=4"])?;
     let mut client = Client::connect(&doors.server.url()).await?;
     for name in ["root", "greedy"] {
@@ -597,9 +596,9 @@ async fn a_user_who_asks_too_often() -> Result<()> {
     };
     let told = futures::future::try_join_all((0..200).map(|_| get(&tokens[1]))).await?;
     let refused: Vec<_> = told.iter().flatten().collect();
-    ensure!(refused.len() > 100 && refused.len() < 200, "{} of 200 are refused", refused.len());
+    ensure!(refused.len() > 100 && refused.len() < 200, "{} of 200 were rejected", refused.len());
     ensure!(refused.iter().all(|text| *text == "etcdserver: too many requests"), "{refused:?}");
-    ensure!(get(&tokens[0]).await?.is_none(), "another user is refused");
+    ensure!(get(&tokens[0]).await?.is_none(), "another user was rejected");
     let alive = pb::LeaseKeepAliveRequest { id: lease };
     let mut request = tonic::Request::new(tokio_stream::once(alive));
     request.metadata_mut().insert("token", tokens[1].parse()?);

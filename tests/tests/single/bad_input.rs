@@ -1,4 +1,4 @@
-//! Bad input to the real binary: each is a clear error, with etcd's text where etcd has one, and harms nothing.
+//! Checks that bad input to the real binary does no harm and gives a clear error, with etcd's text where there is one.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ fn refuse(kind: Kind, data_dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> 
     let mut command = Command::new(kind.program()?);
     command.args(basic_flags(data_dir, client, peer)).args(flags).envs(env.iter().copied());
     let ended = run_to_end(command)?;
-    ensure!(!ended.status.success(), "{} {flags:?} {env:?} ended well", kind.name());
+    ensure!(!ended.status.success(), "{} {flags:?} {env:?} succeeded unexpectedly", kind.name());
     Ok(ended)
 }
 
@@ -38,7 +38,7 @@ fn says(ended: &Ended, words: &[&str]) {
 }
 
 #[test]
-fn unknown_flag() -> Result<()> {
+fn an_unknown_flag_exits_with_2() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
         let ended = refuse(kind, folder.path(), &["--no-such-flag=1"], &[])?;
@@ -49,7 +49,7 @@ fn unknown_flag() -> Result<()> {
 }
 
 #[test]
-fn bad_urls_and_values() -> Result<()> {
+fn bad_urls_and_values_create_no_data_directory() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("data");
     let cases: [(&str, &str); 6] = [
@@ -63,13 +63,13 @@ fn bad_urls_and_values() -> Result<()> {
     for (flag, word) in cases {
         let ended = refuse(Kind::Conclave, &data, &[flag], &[])?;
         says(&ended, &[word]);
-        assert!(!data.exists(), "{flag} left a data folder behind");
+        assert!(!data.exists(), "{flag} left a data directory behind");
     }
     Ok(())
 }
 
 #[test]
-fn conflicting_environment() -> Result<()> {
+fn a_conflicting_variable_is_rejected() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
         let ended = refuse(
@@ -90,14 +90,14 @@ fn conflicting_environment() -> Result<()> {
 }
 
 #[test]
-fn data_folder_that_is_not_ours() -> Result<()> {
+fn a_foreign_data_directory_is_left_untouched() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let precious = folder.path().join("archive");
     fs::write(&precious, "years of work")?;
     let ended = refuse(Kind::Conclave, folder.path(), &[], &[])?;
     says(&ended, &["not a Conclave data directory", "archive"]);
     assert_eq!(fs::read_to_string(&precious)?, "years of work");
-    assert_eq!(fs::read_dir(folder.path())?.count(), 1, "something was added to it");
+    assert_eq!(fs::read_dir(folder.path())?.count(), 1, "files were added to the directory");
 
     let file = tempfile::NamedTempFile::new()?;
     says(&refuse(Kind::Conclave, file.path(), &[], &[])?, &["is not a directory"]);
@@ -108,9 +108,9 @@ fn data_folder_that_is_not_ours() -> Result<()> {
     Ok(())
 }
 
-/// Root may read everything, so this runs as somebody else, from a copy of the binary that anybody may run.
+/// Root can read everything, so this runs a world-executable copy of the binary as another user.
 #[test]
-fn data_folder_that_may_not_be_read() -> Result<()> {
+fn an_unreadable_data_directory_is_reported() -> Result<()> {
     let folder = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
     let binary = folder.path().join("conclave");
     fs::copy(Kind::Conclave.program()?, &binary)?;
@@ -131,25 +131,29 @@ fn data_folder_that_may_not_be_read() -> Result<()> {
 }
 
 #[test]
-fn asked_to_end_while_it_starts() -> Result<()> {
+fn a_stop_during_startup_is_clean() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let options = Options { data_dir: Some(folder.path().join("data")), ..Options::default() };
     let until = Instant::now() + Duration::from_secs(60);
     for lines in 1..=4 {
         let mut server = Server::spawn(Kind::Conclave, &options)?;
         while server.log().lines().count() < lines {
-            ensure!(Instant::now() < until && server.ended()?.is_none(), "it logs {lines} lines\n{}", server.log());
+            ensure!(
+                Instant::now() < until && server.ended()?.is_none(),
+                "fewer than {lines} lines were logged\n{}",
+                server.log()
+            );
             thread::park_timeout(Duration::from_millis(1));
         }
         ensure!(server.stop()?.success(), "{}", server.log());
     }
-    // None of it did harm.
+    // The directory is still usable.
     ensure!(Server::start(Kind::Conclave, &options)?.stop()?.success());
     Ok(())
 }
 
 #[test]
-fn data_folder_in_use_and_of_a_newer_format() -> Result<()> {
+fn a_locked_or_newer_data_directory_is_rejected() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("data");
     let options = Options { data_dir: Some(data.clone()), ..Options::default() };
@@ -168,7 +172,7 @@ fn data_folder_in_use_and_of_a_newer_format() -> Result<()> {
 }
 
 #[test]
-fn port_in_use() -> Result<()> {
+fn a_port_in_use_is_reported() -> Result<()> {
     let taken = TcpListener::bind("127.0.0.1:0")?;
     let folder = tempfile::tempdir()?;
     let flag = format!("--listen-client-urls=http://{}", taken.local_addr()?);
@@ -180,7 +184,7 @@ fn port_in_use() -> Result<()> {
 }
 
 #[tokio::test]
-async fn requests_that_are_refused() -> Result<()> {
+async fn invalid_requests_return_clear_errors() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut client = Client::connect(&server.url()).await?;
     let put = |key: &str, size| pb::PutRequest {
@@ -203,9 +207,9 @@ async fn requests_that_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Whatever comes in at the port, the connection is answered or closed, and the next client is served.
+/// The connection gets a response or is closed, and the next client is served.
 #[tokio::test]
-async fn garbage_on_the_port() -> Result<()> {
+async fn garbage_on_the_client_port_does_no_harm() -> Result<()> {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let long = vec![b'x'; 1 << 20];

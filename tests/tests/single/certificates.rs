@@ -1,4 +1,4 @@
-//! What members tell of their certificates, before and after the files were exchanged; and whose they take.
+//! Tests certificate reporting across file changes, and client name allowlists.
 
 use std::{fs, net::SocketAddr};
 
@@ -13,20 +13,20 @@ use conclave_tests::{
 };
 use ring::digest::{SHA256, digest};
 
-/// The fingerprint of what the next handshake shows.
+/// Returns the fingerprint of the certificate presented in a new handshake.
 fn shown(secure: SocketAddr) -> Result<Vec<u8>> {
     Ok(digest(&SHA256, &get(secure, "/health", None)?.1).as_ref().to_vec())
 }
 
-/// The certificate that clients are shown, as the member tells it.
+/// Returns the client listener's certificate as the member reports it.
 async fn told(server: &Server) -> Result<admin::Certificate> {
     let mut client = Client::connect(&server.url()).await?;
     let all = client.admin.certificates(admin::CertificatesRequest {}).await?.into_inner().certificates;
-    all.into_iter().find(|one| one.door == "client" && !one.authority).context("a certificate for clients")
+    all.into_iter().find(|one| one.door == "client" && !one.authority).context("no certificate for the client listener")
 }
 
 #[tokio::test]
-async fn what_is_told_is_what_is_shown() -> Result<()> {
+async fn the_reported_certificate_is_the_presented_one() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let issue = |days| authority.issue("served", &Wish { common_name: "served", days, ..Wish::default() });
@@ -45,7 +45,7 @@ async fn what_is_told_is_what_is_shown() -> Result<()> {
     let first = told(&server).await?;
     ensure!(first.sha256 == shown(secure)? && first.subject == "CN=served" && first.trouble.is_empty(), "{first:?}");
 
-    // A new certificate whose key has not come yet is not in use, and the member says why.
+    // A new certificate without its key is not used, and the member reports the reason.
     let key = fs::read(&served.key)?;
     issue((-1, 60))?;
     let new_key = fs::read(&served.key)?;
@@ -71,14 +71,17 @@ async fn what_is_told_is_what_is_shown() -> Result<()> {
     let fingerprint: Vec<_> = second.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
     let rows =
         |words: [&str; 2]| printed.out.lines().filter(|line| words.iter().all(|word| line.contains(word))).count();
-    ensure!(printed.success && rows(["shown", &fingerprint.join(":")]) == 2, "for clients and members: {printed:?}");
-    ensure!(rows(["trusted", "CN=authority"]) == 1, "of clients nobody is asked for a certificate: {printed:?}");
+    ensure!(
+        printed.success && rows(["shown", &fingerprint.join(":")]) == 2,
+        "expected client and peer certificates: {printed:?}"
+    );
+    ensure!(rows(["trusted", "CN=authority"]) == 1, "only the peer listener should trust a CA: {printed:?}");
     Ok(())
 }
 
-/// Of clients, etcd has common names in its configuration file only.
+/// etcd supports this setting only in its configuration file.
 #[test]
-fn common_names_of_clients_in_a_file() -> Result<()> {
+fn a_config_file_restricts_client_common_names() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
     let named = |name| authority.issue(name, &Wish { common_name: name, ..Wish::default() });
@@ -101,7 +104,7 @@ fn common_names_of_clients_in_a_file() -> Result<()> {
         let mut server = program.start(&[format!("--config-file={}", file.display())], [])?;
         server.until("ready to serve client requests")?;
         get(client, "/health", Some(&friend)).with_context(|| kind.name())?;
-        ensure!(get(client, "/health", Some(&stranger)).is_err(), "{} takes a stranger", kind.name());
+        ensure!(get(client, "/health", Some(&stranger)).is_err(), "{} accepted an unlisted name", kind.name());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The client library in bad moments: whatever happens, nothing is lost, and what cannot go on says why.
+//! Checks that the client library loses nothing during failures, and reports clear errors when it cannot continue.
 
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
@@ -19,7 +19,7 @@ use conclave_tests::{
 };
 use tokio::task::JoinSet;
 
-/// Gives root a password, and asks for it from then on.
+/// Gives root a password and enables authentication.
 async fn guard(server: &Server) -> Result<()> {
     let mut auth = Stubs::connect(&server.url()).await?.auth;
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
@@ -29,9 +29,9 @@ async fn guard(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// A watch whose connection breaks when its token has run out logs in again, and misses nothing.
+/// A watch that reconnects after its token has expired logs in again and misses nothing.
 #[tokio::test]
-async fn a_token_runs_out_in_the_middle_of_a_watch() -> Result<()> {
+async fn a_watch_survives_token_expiry() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let flags = ["--auth-token-ttl=1", "--bcrypt-cost=4"].map(str::to_owned).to_vec();
         let server = Server::start(kind, &Options { flags, ..Options::default() })?;
@@ -42,17 +42,17 @@ async fn a_token_runs_out_in_the_middle_of_a_watch() -> Result<()> {
         let direct = Reach::new([server.url()]).user("root", "secret").connect().await?;
         let mut watcher = through.watch(Keys::prefix("a/"), 1);
         direct.put("a/1", "1").await?;
-        ensure!(in_time("the first change", watcher.next()).await??.events.len() == 1, "one change");
-        // Nothing comes for longer than a token lives that nobody uses.
+        ensure!(in_time("first change", watcher.next()).await??.events.len() == 1, "expected one change");
+        // Stay idle for longer than the token's TTL.
         let quiet = tokio::time::timeout(Duration::from_secs(3), watcher.next()).await;
         ensure!(quiet.is_err(), "{quiet:?}");
         proxy.faults.cut_one_in.store(1, SeqCst);
         direct.put("a/2", "2").await?;
         let mut next = Box::pin(watcher.next());
         let early = tokio::time::timeout(Duration::from_millis(200), &mut next).await;
-        ensure!(early.is_err(), "nothing gets through: {early:?}");
+        ensure!(early.is_err(), "the link should be blocked: {early:?}");
         proxy.faults.heal();
-        let changes = in_time("the change behind it", next).await??;
+        let changes = in_time("change after reconnecting", next).await??;
         ensure!(changes.events.len() == 1, "{changes:?}");
         let wrong = Reach::new([server.url()]).user("root", "wrong").connect().await;
         ensure!(matches!(wrong, Err(Error::Login(_))), "{wrong:?}");
@@ -101,7 +101,7 @@ async fn tls_is_configured_from_pem_files() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_health_check_publishes_only_what_its_user_may_write() -> Result<()> {
+async fn a_health_check_publishes_only_keys_its_user_may_write() -> Result<()> {
     let flags = ["--health-checks-targets=127.0.0.0/8", "--bcrypt-cost=4"].map(str::to_owned).to_vec();
     let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
     let ctl = Bare::new(server.client).by(conclavectl()?);
@@ -133,7 +133,7 @@ async fn a_health_check_publishes_only_what_its_user_may_write() -> Result<()> {
 async fn the_watch_command_logs_in_again_after_a_restart() -> Result<()> {
     let mut cluster =
         conclave_tests::cluster::Cluster::unproxied(Kind::Conclave, 1, vec!["--bcrypt-cost=4".to_owned()])?;
-    guard(cluster.members[0].server.as_ref().expect("it runs")).await?;
+    guard(cluster.members[0].server.as_ref().expect("the member is not running")).await?;
     let ctl = Bare::new(cluster.members[0].client).by(conclavectl()?);
     let watch = ctl.follow(&["--user=root:secret", "watch", "k", "--rev=1"])?;
     ctl.run(&["--user=root:secret", "put", "k", "before"], "")?;
@@ -147,7 +147,8 @@ async fn the_watch_command_logs_in_again_after_a_restart() -> Result<()> {
 const SERVICES: usize = 1_000;
 const INSTANCES: usize = 10;
 
-/// A thousand services of ten instances each; a client for each service, with a connection of its own, knows them and hears of a change.
+/// A thousand services have ten instances each. One client per service, on its own connection, discovers them and sees
+/// a change.
 #[tokio::test]
 async fn many_services_are_followed() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
@@ -177,13 +178,13 @@ async fn many_services_are_followed() -> Result<()> {
         all.push(found??);
     }
     let count = |service: &Discovery| service.instances().0.len();
-    ensure!(all.iter().all(|(_, service)| count(service) == INSTANCES), "each knows its own");
+    ensure!(all.iter().all(|(_, service)| count(service) == INSTANCES), "a client has the wrong number of instances");
     for service in 0..SERVICES {
         client.delete(&Keys::one(format!("services/{service}/10.0.3.1:{}", service + 1))).await?;
     }
-    eventually("a change of each service", async || {
+    eventually("change in every service", async || {
         let behind = all.iter().filter(|(_, service)| count(service) != INSTANCES - 1).count();
-        ensure!(behind == 0, "{behind} do not know of it");
+        ensure!(behind == 0, "{behind} clients have not seen it");
         Ok(())
     })
     .await

@@ -1,7 +1,7 @@
-//! What the hot paths allocate, as a guard against work that creeps in: unlike times, these counts are the same on every machine,
-//! busy or not. A copy more shows in the bytes. RocksDB's own allocations are not counted.
+//! Guards the hot paths against extra allocations. Unlike timings, these counts do not depend on the machine or its
+//! load, and an extra copy shows in the bytes. RocksDB's allocations are not counted.
 //!
-//! Calls are made one after the other, so each bears all that a batch costs. Who makes one cheaper lowers its figure here.
+//! Calls are sequential, so each bears the full cost of a batch. Lower a figure when you make its call cheaper.
 
 use std::{os::unix::net::UnixStream, path::PathBuf};
 
@@ -20,7 +20,7 @@ const GET: [u64; 2] = [14, 6_200];
 const LIST_OF_500: [u64; 2] = [47, 1_392_000];
 const PUT_FOR_100_WATCHERS: [u64; 2] = [63, 354_500];
 
-/// How far a count may be from its figure: other versions of the compiler and of libraries differ a little.
+/// Allowed relative deviation, since compiler and library versions differ slightly.
 const LEEWAY: f64 = 0.1;
 
 struct Meter {
@@ -31,11 +31,11 @@ struct Meter {
 impl Meter {
     fn so_far(&self) -> Result<[u64; 2]> {
         let said = std::io::read_to_string(UnixStream::connect(&self.socket)?)?;
-        let (times, bytes) = said.split_once(' ').context("two numbers")?;
+        let (times, bytes) = said.split_once(' ').context("expected two numbers")?;
         Ok([times.parse()?, bytes.parse()?])
     }
 
-    /// The lower quartile counts: what the member's clocks make it do meanwhile only adds.
+    /// Compares the lower quartile, because background timers can only add allocations.
     async fn judge(&mut self, name: &str, figures: [u64; 2], mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
         let (mut before, mut costs) = (self.so_far()?, Vec::new());
         for _ in 0..400 {
@@ -50,7 +50,7 @@ impl Meter {
         });
         println!("{name}: {cost:?}");
         if (0..2).any(|n| cost[n].abs_diff(figures[n]) as f64 > LEEWAY * figures[n] as f64) {
-            self.beyond.push(format!("{name} takes {cost:?}, not {figures:?}"));
+            self.beyond.push(format!("{name} costs {cost:?}, expected {figures:?}"));
         }
         Ok(())
     }
@@ -60,7 +60,7 @@ fn put(number: u32) -> pb::PutRequest {
     pb::PutRequest { key: format!("key/{number:03}").into(), value: vec![7; 1_024].into(), ..Default::default() }
 }
 
-/// As Kubernetes writes.
+/// Returns a conditional update like those of Kubernetes.
 fn update(seen: i64) -> pb::TxnRequest {
     let (target, target_union) = (compare::CompareTarget::Mod.into(), Some(compare::TargetUnion::ModRevision(seen)));
     let get = pb::RangeRequest { key: put(0).key, ..Default::default() };
@@ -72,7 +72,7 @@ fn update(seen: i64) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn hot_paths_allocate_what_they_did() -> Result<()> {
+async fn hot_path_allocations_match_their_baselines() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut meter = Meter { socket: folder.path().join("counts"), beyond: Vec::new() };
     let env = vec![("COUNTS_SOCKET".to_owned(), meter.socket.display().to_string())];
@@ -83,7 +83,7 @@ async fn hot_paths_allocate_what_they_did() -> Result<()> {
         kv.put(put(number)).await?;
     }
     meter.judge("a put", PUT, async || Ok(kv.put(put(0)).await.map(drop)?)).await?;
-    let mut seen = kv.put(put(0)).await?.into_inner().header.context("a header")?.revision;
+    let mut seen = kv.put(put(0)).await?.into_inner().header.context("missing header")?.revision;
     let updating = async || {
         ensure!(kv.txn(update(seen)).await?.into_inner().succeeded);
         seen += 1;

@@ -1,4 +1,4 @@
-//! The examples of the client library do what they say, under the hands of somebody who kills them.
+//! Runs the client library's examples and checks their guarantees while killing them.
 
 use std::{
     collections::BTreeMap,
@@ -13,18 +13,19 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::process::{Kind, Options, Server, free_ports};
 
-/// What is waited for comes far sooner.
+/// A generous timeout for each wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Cargo builds examples beside the tests.
 fn example(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let program = test.parent().and_then(|deps| deps.parent()).context("cargo's folder")?.join("examples").join(name);
+    let program =
+        test.parent().and_then(|deps| deps.parent()).context("no target directory")?.join("examples").join(name);
     ensure!(program.exists(), "{} is missing: cargo build -p conclave-client --examples", program.display());
     Ok(program)
 }
 
-/// A running example, killed in the end.
+/// A running example, killed on drop.
 struct Example {
     child: Child,
     lines: Receiver<String>,
@@ -41,7 +42,7 @@ impl Example {
         Ok(Self { child, lines })
     }
 
-    /// `kill -9`; what it said that was not read yet.
+    /// Sends SIGKILL and returns the unread output.
     fn kill(mut self) -> Result<Vec<String>> {
         self.child.kill()?;
         self.child.wait()?;
@@ -66,7 +67,7 @@ fn number(line: &str) -> Result<u64> {
 }
 
 #[test]
-fn worker() -> Result<()> {
+fn the_worker_example_makes_each_report_once() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let url = server.url();
     let start = |name: &'static str| Ok::<_, anyhow::Error>((name, Example::start("worker", &server, &[&url, name])?));
@@ -82,28 +83,28 @@ fn worker() -> Result<()> {
         };
         reports.push(number(&line)?);
         if reports.len() >= 5 * (killed + 1) {
-            // In the middle of the next report.
-            let rest = workers.remove(name).context("it said something")?.kill()?;
+            // Kill it during the next report.
+            let rest = workers.remove(name).context("unknown worker")?.kill()?;
             reports.extend(rest.iter().map(|line| number(line)).collect::<Result<Vec<_>>>()?);
             workers.extend([start(name)?]);
             killed += 1;
         }
     }
-    // One that was written, but not yet printed when its worker was killed, is missing from the lines.
+    // A report may be missing from the output if its worker was killed between writing and printing it.
     ensure!(reports.is_sorted_by(|a, b| a < b), "a report was made twice: {reports:?}");
     let all = reports[reports.len() - 1] - reports[0] + 1;
-    ensure!(all as usize <= reports.len() + killed, "reports were left out: {reports:?}");
+    ensure!(all as usize <= reports.len() + killed, "reports were skipped: {reports:?}");
     Ok(())
 }
 
 #[test]
-fn service() -> Result<()> {
+fn the_service_example_fails_no_call() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut instances = Vec::new();
     for _ in 0..3 {
         let address = free_ports()?.0.to_string();
         let instance = Example::start("service", &server, &["serve", &address])?;
-        ensure!(instance.line()? == format!("{address} serves"), "it does not serve");
+        ensure!(instance.line()? == format!("{address} serves"), "the instance did not start");
         instances.push(instance);
     }
     let caller = Example::start("service", &server, &["call"])?;
@@ -118,25 +119,25 @@ fn service() -> Result<()> {
 }
 
 #[test]
-fn settings() -> Result<()> {
+fn the_settings_example_validates_and_rolls_back() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let follows = Example::start("settings", &server, &["follow"])?;
-    ensure!(follows.line()? == "Settings { timeout_ms: 1000, retries: 0 }", "the default");
+    ensure!(follows.line()? == "Settings { timeout_ms: 1000, retries: 0 }", "expected the default");
     let run = |args: &[&str]| -> Result<bool> {
         Ok(Command::new(example("settings")?).args(args).env("CONCLAVE", server.url()).status()?.success())
     };
-    ensure!(run(&["set", "500", "3"])?, "a good value");
-    ensure!(follows.line()? == "Settings { timeout_ms: 500, retries: 3 }", "the new one");
-    ensure!(!run(&["set", "0", "3"])?, "a bad value was taken");
-    ensure!(run(&["set", "250", "1"])?, "a good value");
-    ensure!(follows.line()? == "Settings { timeout_ms: 250, retries: 1 }", "the bad one was seen");
-    ensure!(run(&["back"])?, "the way back");
-    ensure!(follows.line()? == "Settings { timeout_ms: 500, retries: 3 }", "the one before");
+    ensure!(run(&["set", "500", "3"])?, "a valid value was rejected");
+    ensure!(follows.line()? == "Settings { timeout_ms: 500, retries: 3 }", "expected the new value");
+    ensure!(!run(&["set", "0", "3"])?, "an invalid value was accepted");
+    ensure!(run(&["set", "250", "1"])?, "a valid value was rejected");
+    ensure!(follows.line()? == "Settings { timeout_ms: 250, retries: 1 }", "the invalid value was delivered");
+    ensure!(run(&["back"])?, "rollback failed");
+    ensure!(follows.line()? == "Settings { timeout_ms: 500, retries: 3 }", "expected the previous value");
     Ok(())
 }
 
 #[test]
-fn jobs() -> Result<()> {
+fn the_jobs_example_finishes_each_job_once() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let (all, mut done, mut crashes) = (Example::start("jobs", &server, &[])?, Vec::new(), 0);
     loop {
@@ -152,13 +153,13 @@ fn jobs() -> Result<()> {
 }
 
 #[test]
-fn transfer() -> Result<()> {
+fn the_transfer_example_preserves_the_total() -> Result<()> {
     let (server, folder) = (Server::start(Kind::Conclave, &Options::default())?, tempfile::tempdir()?);
     let mut lines = Vec::new();
     for tenths in 0..10 {
         let banks = Example::start("transfer", &server, &[&folder.path().to_string_lossy()])?;
         let (first, began, second) = (banks.line()?, Instant::now(), banks.line()?);
-        // Somewhere in the third.
+        // Kill it during the third transfer.
         lines.extend([first, second].into_iter().chain(banks.lines.recv_timeout(began.elapsed() * tenths / 10)));
     }
     ensure!(lines.iter().all(|line| line.ends_with("= 200")) && lines.concat().contains("Committed"), "{lines:#?}");
@@ -166,7 +167,7 @@ fn transfer() -> Result<()> {
 }
 
 #[test]
-fn shards() -> Result<()> {
+fn the_shards_example_repeats_no_count() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut lines = Vec::new();
     let mut counts = |instance: &Example, shards: usize| {
@@ -187,12 +188,12 @@ fn shards() -> Result<()> {
     counts(&bert, 8)?;
     lines.extend(rest);
     lines.sort();
-    ensure!(lines.is_sorted_by(|a, b| a < b), "a count was told twice: {lines:#?}");
+    ensure!(lines.is_sorted_by(|a, b| a < b), "a count was reported twice: {lines:#?}");
     Ok(())
 }
 
 #[test]
-fn cron() -> Result<()> {
+fn the_cron_example_repeats_no_run() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let (mut leader, mut lines) = (Example::start("cron", &server, &[])?, Vec::new());
     for _ in 0..3 {

@@ -1,5 +1,4 @@
-//! What Conclave's own services add to etcd's: watches of several ranges, numbered keys, quotas of prefixes, and instances that the
-//! cluster asks whether they are well.
+//! Tests Conclave's extensions: multi-range watches, numbered keys, prefix quotas and health checks.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ async fn client(server: &Server) -> Result<Client> {
 }
 
 #[tokio::test]
-async fn one_watcher_of_several_ranges() -> Result<()> {
+async fn one_watcher_covers_several_ranges() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let client = client(&server).await?;
     let from = client.put("a/0", "before").await? + 1;
@@ -37,19 +36,19 @@ async fn one_watcher_of_several_ranges() -> Result<()> {
     client.put("c", "of no interest").await?;
     let txn = pb::TxnRequest { success: vec![put("b"), put("a/1"), put("c")], ..Default::default() };
     client.txn(txn).await?;
-    let changes = in_time("one change of both", watcher.next()).await??;
+    let changes = in_time("change in both ranges", watcher.next()).await??;
     let keys: Vec<_> =
         changes.events.iter().filter_map(|event| event.kv.clone()).map(|kv| (kv.key, kv.value)).collect();
     ensure!(keys == [("b".into(), "".into()), ("a/1".into(), "".into())], "{keys:?}");
     let many = (0..1_000).fold(client.watch(Keys::one("x"), 1), |watcher, n| watcher.and(Keys::one(format!("{n}"))));
-    match in_time("a refusal", { many }.next()).await? {
+    match in_time("rejection", { many }.next()).await? {
         Err(Error::Refused { text, .. }) if text.contains("1001 ranges") => Ok(()),
         other => bail!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn numbered_keys_rise() -> Result<()> {
+async fn numbered_keys_increase() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let server = Server::start(kind, &Options::default())?;
         let client = client(&server).await?;
@@ -73,9 +72,9 @@ async fn numbered_keys_rise() -> Result<()> {
         let leased = client.put_numbered("jobs/", "leased", Some(&session)).await?;
         let all = client.list(&Keys::prefix("jobs/")).await?.kvs;
         ensure!(all.len() == 41 && all.last().is_some_and(|kv| kv.key == leased), "{} keys", all.len());
-        ensure!(all.is_sorted_by_key(|kv| kv.create_revision), "their order is that in which they were made");
+        ensure!(all.is_sorted_by_key(|kv| kv.create_revision), "keys are not in creation order");
         session.close().await;
-        ensure!(client.get(leased).await?.is_none(), "it went with its session");
+        ensure!(client.get(leased).await?.is_none(), "the key outlived its session");
     }
     Ok(())
 }
@@ -110,9 +109,9 @@ async fn quotas_hold_on_every_member() -> Result<()> {
     client.delete(&Keys::one("team/3")).await?;
     client.put("team/21", "there is room").await?;
 
-    // Each member lets so many in; in the log they are bounded by nothing.
+    // Each member enforces the write rate locally, before the log.
     set_quota(cluster.members[0].url(), "busy/", 0, 5).await?;
-    eventually("a member that slows writers down", async || {
+    eventually("throttled write", async || {
         for _ in 0..10 {
             match client.put("busy/key", "x").await {
                 Ok(_) => {}
@@ -120,12 +119,12 @@ async fn quotas_hold_on_every_member() -> Result<()> {
                 Err(error) => bail!("{error}"),
             }
         }
-        bail!("ten writes at once")
+        bail!("ten writes passed unthrottled")
     })
     .await
 }
 
-/// An instance over HTTP that is as well as it is told to be.
+/// Starts an HTTP instance whose health the test controls.
 async fn instance(is_well: watch::Receiver<bool>) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
@@ -133,7 +132,7 @@ async fn instance(is_well: watch::Receiver<bool>) -> Result<String> {
         while let Ok((mut stream, _)) = listener.accept().await {
             let status = if *is_well.borrow() { "204 No Content" } else { "500 Internal Server Error" };
             let mut request = [0; 1024];
-            // Who only connects is gone by now.
+            // A TCP-only probe has already disconnected.
             if stream.read(&mut request).await.is_ok_and(|read| read > 0) {
                 let _ = stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
             }
@@ -143,7 +142,7 @@ async fn instance(is_well: watch::Receiver<bool>) -> Result<String> {
 }
 
 #[tokio::test]
-async fn the_cluster_asks_who_is_well() -> Result<()> {
+async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     let allowed = vec!["--health-checks-targets=127.0.0.0/8".to_owned()];
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, allowed)?;
     let client = Reach::new(cluster.urls()).connect().await?;
@@ -156,21 +155,21 @@ async fn the_cluster_asks_who_is_well() -> Result<()> {
     let tcp = client.register_checked("tcp", &record, &Check::Tcp(address.clone()), second).await?;
     let itself = cluster.members[0].url().trim_start_matches("http://").to_owned();
     client.register_checked("member", &Record::new(itself.clone()), &Check::Grpc(itself), second).await?;
-    // Longer than any of them would live by itself; and a new leader goes on with it.
+    // Wait longer than an unchecked instance would live; the new leader must continue the checks.
     let leader = cluster.leader().await?;
     cluster.kill(leader)?;
     cluster.start_members(&[leader])?;
-    tokio::time::timeout(second * 3, std::future::pending::<()>()).await.expect_err("nothing ends it");
+    tokio::time::timeout(second * 3, std::future::pending::<()>()).await.expect_err("the future never completes");
     for service in ["web/", "tcp/", "member/"] {
         ensure!(client.list(&Keys::prefix(service)).await?.kvs.len() == 1, "{service} is gone");
     }
     well.send(false)?;
-    eventually("an unwell instance that is taken out", async || {
-        ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty(), "it is there");
+    eventually("withdrawal of the unhealthy instance", async || {
+        ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty(), "not found");
         Ok(())
     })
     .await?;
-    ensure!(client.list(&Keys::prefix("tcp/")).await?.kvs.len() == 1, "it takes connections");
+    ensure!(client.list(&Keys::prefix("tcp/")).await?.kvs.len() == 1, "the TCP check should still pass");
     client.unregister_checked(tcp).await?;
     let left = client.list(&Keys::prefix("conclave/checks/")).await?.kvs;
     ensure!(left.len() == 2 && client.list(&Keys::prefix("tcp/")).await?.kvs.is_empty(), "{left:?}");
@@ -189,8 +188,11 @@ async fn the_cluster_asks_who_is_well() -> Result<()> {
         Ok(())
     })
     .await?;
-    // Nobody is asked who is not allowed.
+    // Targets outside the allowlist are rejected.
     let other = Check::Tcp("[::1]:1".to_owned());
-    ensure!(client.register_checked("else", &record, &other, second).await.is_err(), "it is not among the targets");
+    ensure!(
+        client.register_checked("else", &record, &other, second).await.is_err(),
+        "a target outside the allowlist was accepted"
+    );
     Ok(())
 }

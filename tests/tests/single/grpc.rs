@@ -1,4 +1,4 @@
-//! What grpc-go's server does around the calls, which its clients rely on: pings, last words, limits, metadata.
+//! Tests grpc-go server behaviour that clients rely on: pings, GOAWAY, limits and metadata.
 
 use anyhow::{Result, ensure};
 use conclave_proto::etcdserverpb as pb;
@@ -15,8 +15,7 @@ fn start(kind: Kind, flags: &[&str]) -> Result<Server> {
     Server::start(kind, &Options { flags: flags.iter().map(|flag| (*flag).to_owned()).collect(), ..Options::default() })
 }
 
-/// A client that pings without need is sent away at its fourth ping, with the words by which grpc-go's clients learn to
-/// ping less.
+/// The fourth unnecessary ping gets the GOAWAY message that makes grpc-go clients ping less often.
 #[test]
 fn too_many_pings_end_a_connection() -> Result<()> {
     for kind in BOTH {
@@ -35,7 +34,7 @@ fn too_many_pings_end_a_connection() -> Result<()> {
 }
 
 #[test]
-fn calls_at_a_time_are_limited_by_the_flag() -> Result<()> {
+fn concurrent_streams_are_limited_by_the_flag() -> Result<()> {
     for kind in BOTH {
         let server = start(kind, &["--max-concurrent-streams=7"])?;
         let allowed = Connection::open(server.client)?.max_concurrent_streams()?;
@@ -44,7 +43,7 @@ fn calls_at_a_time_are_limited_by_the_flag() -> Result<()> {
     Ok(())
 }
 
-/// Above the limit of requests the service refuses; above that and 512 KiB, gRPC does.
+/// The service rejects requests above the limit, and gRPC rejects those more than 512 KiB above it.
 #[tokio::test]
 async fn messages_are_limited_in_two_steps() -> Result<()> {
     let mut all = Vec::new();
@@ -66,9 +65,8 @@ async fn messages_are_limited_in_two_steps() -> Result<()> {
     Ok(())
 }
 
-/// A member that stops, or is drained, says so on connections that are open, before it closes them.
 #[tokio::test]
-async fn who_goes_says_so() -> Result<()> {
+async fn a_stopping_or_drained_member_sends_goaway() -> Result<()> {
     for kind in BOTH {
         let mut server = start(kind, &[])?;
         let mut connection = Connection::open(server.client)?;
@@ -86,10 +84,10 @@ async fn who_goes_says_so() -> Result<()> {
     client.admin.drain(conclave_proto::conclave::admin::v1::DrainRequest { undo: false }).await?;
     let last = connection.goaway()?;
     ensure!(last.code == 0, "{last:?}");
-    // Whoever comes now is served again as soon as the member is.
+    // New clients are served once the drain is undone.
     let mut client = Client::connect(&member.url()).await?;
     client.admin.drain(conclave_proto::conclave::admin::v1::DrainRequest { undo: true }).await?;
-    eventually("a member that serves again", async || {
+    eventually("recovered member", async || {
         Ok(Client::connect(&member.url())
             .await?
             .kv

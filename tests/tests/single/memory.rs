@@ -67,7 +67,7 @@ async fn ranges_larger_than_the_budget_are_streamed() -> Result<()> {
         let (mut chunks, mut kvs) = (client.kv.range_stream(request).await?.into_inner(), Vec::new());
         while let Some(chunk) = chunks.message().await? {
             ensure!(chunk.encoded_len() < 200_000);
-            kvs.extend(chunk.range_response.context("a chunk")?.kvs);
+            kvs.extend(chunk.range_response.context("no chunk")?.kvs);
         }
         ensure!(kvs == whole.kvs);
     }
@@ -112,7 +112,7 @@ async fn the_gateway_returns_more_than_the_budget() -> Result<()> {
 async fn a_revision_larger_than_the_budget_reaches_its_watchers_whole() -> Result<()> {
     let (_server, mut client) = member(&["--max-client-memory-bytes=2000000"], 60, 100_000).await?;
     let delete = pb::DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
-    let revision = client.kv.delete_range(delete).await?.into_inner().header.context("a header")?.revision;
+    let revision = client.kv.delete_range(delete).await?.into_inner().header.context("missing header")?.revision;
     client.kv.put(put(0, 1)).await?;
     for fragment in [false, true] {
         let (requests, mut responses) = client.watch_stream();
@@ -176,7 +176,7 @@ async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys
     };
     for connections in stalled.chunks_mut(20) {
         use_member(client.clone()).await?;
-        assert_eq!(events.message().await?.context("an event")?.events.len(), 1);
+        assert_eq!(events.message().await?.context("watch event")?.events.len(), 1);
         for connection in connections {
             connection.set_patience(20 * PATIENCE)?;
             connection.until(http2::HEADERS)?;

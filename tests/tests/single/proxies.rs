@@ -1,4 +1,4 @@
-//! `gateway` and `grpc-proxy`, by the start lines that etcd's have, and what clients notice of them: nothing.
+//! Runs `gateway` and `grpc-proxy` with etcd's flags, and checks that they are transparent to clients.
 
 use std::{net::SocketAddr, process::Command};
 
@@ -33,7 +33,7 @@ fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<Be
     run(program, line, command, &[&[endpoints.as_str()], more].concat())
 }
 
-/// `line` is how the program is begun.
+/// Starts a proxy, using `line` as the base command.
 fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Result<Between> {
     let (address, _) = free_ports()?;
     line.args([command, "start"]).arg(format!("--listen-addr={address}")).args(flags);
@@ -61,11 +61,11 @@ async fn the_metrics_listener_does_not_serve_grpc() -> Result<()> {
 }
 
 #[test]
-fn etcdctl_notices_nothing() -> Result<()> {
+fn proxies_are_transparent_to_etcdctl() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {
         let server = Server::start(kind, &Options::default())?;
         let member = server.client.to_string();
-        // Nobody answers at the first one.
+        // Nothing listens on the first endpoint.
         let (nobody, _) = free_ports()?;
         for (command, more, prefix) in [
             ("gateway", &["--retry-delay=10s"][..], ""),
@@ -80,7 +80,7 @@ fn etcdctl_notices_nothing() -> Result<()> {
                 (&["get", "a", "--from-key"][..], "a\n1\nb\n2\n"),
                 (&["get", "a", "--consistency=s"][..], "a\n1\n"),
                 (&["put", "a", "3", "--prev-kv"][..], "OK\na\n1\n"),
-                // Its own write is never older than a read.
+                // A client always reads its own write.
                 (&["get", "a", "--consistency=s"][..], "a\n3\n"),
                 (&["del", "a", "--from-key", "--prev-kv"][..], "2\na\n3\nb\n2\n"),
             ] {
@@ -100,9 +100,9 @@ fn etcdctl_notices_nothing() -> Result<()> {
     Ok(())
 }
 
-/// What Go's library builds upon the API does the same through a proxy as without one, and with Conclave as with etcd.
+/// Compares the Go client's helpers with and without a proxy, on Conclave and on etcd.
 #[tokio::test]
-async fn gos_helpers_notice_nothing() -> Result<()> {
+async fn the_proxy_is_transparent_to_go_client_helpers() -> Result<()> {
     let mut seen = Vec::new();
     for kind in [Kind::Etcd, Kind::Conclave] {
         let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
@@ -123,11 +123,11 @@ async fn gos_helpers_notice_nothing() -> Result<()> {
     Ok(())
 }
 
-/// Clients show the proxy who they are, and the proxy shows it to members.
+/// Clients authenticate to the proxy, and the proxy authenticates to members.
 #[test]
-fn with_certificates_on_both_sides() -> Result<()> {
+fn the_proxy_uses_tls_on_both_sides() -> Result<()> {
     let papers = Papers::new()?;
-    // A proxy's must name no user.
+    // A proxy's certificate must not name a user.
     let nameless = papers.authority.issue("nameless", &Wish { common_name: "", ..Wish::default() })?;
     let authority = papers.authority.file.display().to_string();
     for kind in [Kind::Etcd, Kind::Conclave] {
@@ -152,14 +152,14 @@ fn with_certificates_on_both_sides() -> Result<()> {
 }
 
 #[test]
-fn members_that_dns_names() -> Result<()> {
+fn proxies_discover_members_through_dns() -> Result<()> {
     let papers = Papers::new()?;
     let hosts = vec!["c.test", "m0.c.test", "127.0.0.1"];
     let named = papers.authority.issue("named", &Wish { common_name: "", hosts, ..Wish::default() })?;
     let (certificate, key) = (named.certificate.display(), named.key.display());
     let authority = papers.authority.file.display();
     let found_openly = vec!["--discovery-srv-name=open".to_owned(), "--insecure-discovery".to_owned()];
-    // etcd's proxy trusts nobody without having something to show.
+    // etcd's proxy uses its CA only if it also has a client certificate.
     let shown = [format!("--cacert={authority}"), format!("--cert={certificate}"), format!("--key={key}")];
     let cases = [
         ("gateway", found_openly.clone()),
@@ -190,7 +190,7 @@ fn members_that_dns_names() -> Result<()> {
 }
 
 #[test]
-fn start_lines_that_are_refused() -> Result<()> {
+fn invalid_proxy_flags_are_rejected() -> Result<()> {
     for (args, expected) in [
         (
             &["gateway", "start", "--listen-addr=127.0.0.1:1234", "--endpoints=127.0.0.1:1234"][..],
@@ -219,19 +219,19 @@ async fn watch(client: &Client, start_revision: i64) -> Result<Watcher> {
         pb::WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     requests.send(pb::WatchRequest { request_union }).await?;
-    let created = in_time("an answer", responses.message()).await??.context("the stream ended")?;
+    let created = in_time("no response", responses.message()).await??.context("the stream ended")?;
     ensure!(created.created && !created.canceled, "{created:?}");
     Ok((requests, responses))
 }
 
-/// Revisions of all events up to that of the last key.
+/// Returns the revisions of all events up to the final key.
 async fn told((_requests, responses): &mut Watcher) -> Result<Vec<i64>> {
     let mut revisions = Vec::new();
     loop {
         let response = in_time("events", responses.message()).await??.context("the stream ended")?;
         ensure!(!response.canceled, "{response:?}");
         for event in response.events {
-            let kv = event.kv.context("a key")?;
+            let kv = event.kv.context("missing key")?;
             revisions.push(kv.mod_revision);
             if kv.key == "k/last" {
                 return Ok(revisions);
@@ -249,7 +249,7 @@ async fn put(client: &Client, key: &str, bytes: usize) -> Result<()> {
     .map(drop)
 }
 
-/// Members are killed one after the other, so that whoever tells the proxy goes once at least.
+/// Kills each member in turn, so that the proxy loses its upstream at least once.
 #[tokio::test]
 async fn watchers_share_a_feed_and_miss_nothing() -> Result<()> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
@@ -257,7 +257,7 @@ async fn watchers_share_a_feed_and_miss_nothing() -> Result<()> {
     let between = start(Kind::Conclave, "grpc-proxy", &cluster.urls().join(","), &[])?;
     let client = Client::connect(&format!("http://{}", between.address)).await?;
     put(&client, "k/first", 1).await?;
-    // "From now" is as of the member that is asked, and one may not have heard of it yet.
+    // A watch starts at its member's current revision, so all members must have caught up.
     cluster.caught_up().await?;
     let mut from_now = Vec::new();
     let mut from_the_first = Vec::new();
@@ -286,7 +286,7 @@ async fn watchers_share_a_feed_and_miss_nothing() -> Result<()> {
         let (first, last) = (told.first(), told.last());
         ensure!(told == expected[1..], "{} of {} events, {first:?} to {last:?}", told.len(), expected.len() - 1);
     }
-    eventually("one feed for all", async || {
+    eventually("single shared upstream watch", async || {
         let (_, metrics) = get(between.address, "/proxy/metrics")?;
         ensure!(metrics.contains("\netcd_grpc_proxy_watchers_coalescing_total 39\n"), "{metrics}");
         Ok(())
@@ -295,13 +295,13 @@ async fn watchers_share_a_feed_and_miss_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn who_does_not_read_is_told_later() -> Result<()> {
+async fn a_slow_watcher_catches_up() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let between = start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[])?;
     let url = format!("http://{}", between.address);
     let (slow, quick) = (Client::connect(&url).await?, Client::connect(&url).await?);
     let (mut late, mut prompt) = (watch(&slow, 0).await?, watch(&quick, 0).await?);
-    // Many times what the proxy keeps for one client.
+    // Write many times the proxy's buffer for one client.
     for n in 0..200 {
         put(&quick, &format!("k/{n}"), 64 << 10).await?;
     }

@@ -1,5 +1,5 @@
-//! What a member is trusted with, and what comes out of it: one server is given a secret of each kind, at the most talkative
-//! settings that there are, and all that it says is searched. What it writes into its data folder is `auth`'s to search.
+//! Gives a server one secret of each kind at its most verbose settings, and searches all its output. The `auth` tests
+//! search the data directory.
 
 use std::{
     fs,
@@ -32,11 +32,11 @@ const SIGNER: &str = "canary-key-that-signs-tokens";
 const STOLEN: &str = "canary-token-of-somebody-else";
 const VALUE: &str = "canary-value-of-a-key";
 
-/// How a log may show bytes: as they are, in base64 at any place of something longer, in hex, as a list of numbers.
+/// Returns the forms that a log could use: raw, base64 at any alignment, hex, and a list of numbers.
 fn forms(secret: &str) -> Vec<String> {
     let in_base64 = |before: usize| {
         let text = STANDARD.encode([&vec![0; before][..], secret.as_bytes()].concat());
-        // What the bytes beside it have a part in may look different.
+        // The edge characters depend on the neighbouring bytes.
         text[4..text.len() - 4].to_owned()
     };
     let numbers: Vec<_> = secret.bytes().map(|byte| byte.to_string()).collect();
@@ -51,7 +51,7 @@ fn shows(text: &str, secret: &str) -> bool {
     forms(secret).iter().any(|form| text.contains(form))
 }
 
-/// A collector of traces that never answers. Messages are not compressed, so what comes can be searched as it is.
+/// Starts a trace collector that never responds. Messages are uncompressed, so the raw bytes can be searched.
 fn collector() -> Result<(SocketAddr, Arc<Mutex<Vec<u8>>>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (address, all) = (listener.local_addr()?, Arc::new(Mutex::new(Vec::new())));
@@ -60,7 +60,7 @@ fn collector() -> Result<(SocketAddr, Arc<Mutex<Vec<u8>>>)> {
         for mut stream in listener.incoming().flatten() {
             let mut piece = [0; 4096];
             while let Ok(length @ 1..) = stream.read(&mut piece) {
-                received.lock().expect("nobody panics with it").extend(&piece[..length]);
+                received.lock().expect("the lock is not poisoned").extend(&piece[..length]);
             }
         }
     });
@@ -73,7 +73,7 @@ fn with<T>(token: &str, message: T) -> Result<Request<T>> {
     Ok(request)
 }
 
-/// Gives the member each secret as clients do, well and badly. Returns a token.
+/// Sends each secret in valid and invalid requests. Returns a token.
 async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
     let mut client = Client::over(connect(server.client, Some(&papers.good)).await?);
     let login = |name: &str, password: &str| pb::AuthenticateRequest { name: name.into(), password: password.into() };
@@ -83,11 +83,11 @@ async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
     client.auth.auth_enable(pb::AuthEnableRequest {}).await?;
     let token = client.auth.authenticate(login("root", PASSWORD)).await?.into_inner().token;
     for name in ["root", "nobody"] {
-        client.auth.authenticate(login(name, GUESS)).await.expect_err("it is wrong");
+        client.auth.authenticate(login(name, GUESS)).await.expect_err("the password is wrong");
     }
     let put = || pb::PutRequest { key: "a".into(), value: VALUE.into(), ..Default::default() };
     client.kv.put(with(&token, put())?).await?;
-    client.kv.put(with(STOLEN, put())?).await.expect_err("nobody has it");
+    client.kv.put(with(STOLEN, put())?).await.expect_err("the token was never issued");
     let too_large = pb::PutRequest { value: VALUE.repeat(100_000).into(), ..put() };
     client.kv.put(with(&token, too_large)?).await.expect_err("it is too large");
     let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
@@ -104,7 +104,7 @@ async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
     Ok(token)
 }
 
-/// What it prints, whether it finds anything wrong or not.
+/// Returns conclavectl's output, regardless of its exit code.
 fn printed_by_conclavectl(server: &Server, papers: &Papers) -> Result<String> {
     let mut all = String::new();
     for line in ["put b c", "status", "doctor", "user list"] {
@@ -113,13 +113,13 @@ fn printed_by_conclavectl(server: &Server, papers: &Papers) -> Result<String> {
         command.arg(format!("--cacert={}", papers.authority.file.display()));
         command.arg("--debug").args(line.split(' '));
         let ended = run_to_end(command)?;
-        ensure!(ended.stdout.len() + ended.stderr.len() > 0, "{line} says nothing");
+        ensure!(ended.stdout.len() + ended.stderr.len() > 0, "{line} printed nothing");
         all += &(ended.stdout + &ended.stderr);
     }
     Ok(all)
 }
 
-/// Changes one letter of the value in the log of a member that has ended.
+/// Changes one letter of the value in a stopped member's log.
 fn damage(log: &Path) -> Result<()> {
     for entry in fs::read_dir(log)? {
         let path = entry?.path();
@@ -133,7 +133,7 @@ fn damage(log: &Path) -> Result<()> {
 }
 
 #[tokio::test]
-async fn nothing_that_is_said_has_a_secret_in_it() -> Result<()> {
+async fn no_output_contains_a_secret() -> Result<()> {
     let papers = Papers::new()?;
     let (addresses, (traces, spans)) = (free_ports()?, collector()?);
     let (signer, log, audit) = (papers.file("signer"), papers.file("log"), papers.file("audit"));
@@ -167,27 +167,27 @@ async fn nothing_that_is_said_has_a_secret_in_it() -> Result<()> {
     let stopped = server.stop()?;
     ensure!(stopped.success(), "{}", server.log());
     let traced = async || {
-        let text = String::from_utf8_lossy(&spans.lock().expect("nobody panics with it")).into_owned();
+        let text = String::from_utf8_lossy(&spans.lock().expect("the lock is not poisoned")).into_owned();
         ensure!(text.contains("etcdserverpb.KV"), "{} bytes", text.len());
         Ok::<_, anyhow::Error>(text)
     };
     said.push(("traces", eventually("spans of calls", traced).await?, "etcdserverpb.Auth"));
-    // What a member says of a log that it cannot believe.
+    // Include the error for a corrupt log.
     damage(&server.data_dir.join("log"))?;
-    let refused = Server::start(Kind::Conclave, &options).err().context("it serves from a damaged log")?;
+    let refused = Server::start(Kind::Conclave, &options).err().context("the server started with a damaged log")?;
     said.push(("a refusal to start", format!("{refused:#}"), "before it was ready"));
     said.push(("log", fs::read_to_string(log)?, "apply request took too long"));
     said.push(("audit log", fs::read_to_string(audit)?, "etcdserverpb.KV/Put"));
 
     let key = fs::read_to_string(&papers.good.key)?;
-    let key = key.lines().nth(1).context("a line between those of the frame")?;
-    let signature = token.rsplit('.').next().context("a token has parts")?;
+    let key = key.lines().nth(1).context("the PEM file has no body")?;
+    let signature = token.rsplit('.').next().context("malformed token")?;
     let mut found = Vec::new();
     for (whose, text, known) in said {
-        ensure!(text.contains(known), "{whose} has not been asked: {text}");
+        ensure!(text.contains(known), "the output of {whose} was not captured: {text}");
         let secrets = [PASSWORD, GUESS, REGISTRY, SIGNER, STOLEN, VALUE, key, signature];
         let shown = secrets.into_iter().filter(|secret| shows(&text, secret));
-        found.extend(shown.map(|secret| format!("{secret} is in what comes from {whose}")));
+        found.extend(shown.map(|secret| format!("{secret} appears in the output of {whose}")));
     }
     ensure!(found.is_empty(), "{found:#?}");
     Ok(())
@@ -201,9 +201,9 @@ fn a_secret_is_found_in_all_its_forms() {
     }
 }
 
-/// Also where somebody made the folder for everybody: then its files are all that keeps others out.
+/// In a world-readable directory, file permissions are the only protection.
 #[tokio::test]
-async fn files_are_for_the_member_alone() -> Result<()> {
+async fn data_files_are_private_to_their_owner() -> Result<()> {
     let folder = tempfile::tempdir()?;
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
     let options = Options { data_dir: Some(folder.path().into()), ..Options::default() };

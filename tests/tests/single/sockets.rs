@@ -1,4 +1,4 @@
-//! Sockets in the file system instead of addresses, as etcd has them, through the clients that people have.
+//! Tests Unix socket listeners with the standard clients.
 
 use std::{
     fs,
@@ -14,9 +14,9 @@ use conclave_tests::{
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
-/// Both servers by both command lines, with TLS and without. The name in the certificate is that of the file.
+/// Covers both servers, with and without TLS. The certificate names the socket file.
 #[test]
-fn both_command_lines_through_a_file() -> Result<()> {
+fn both_clis_work_over_a_unix_socket() -> Result<()> {
     let papers = tempfile::tempdir()?;
     let authority = Authority::new(papers.path(), "authority", (-1, 30))?;
     let issued = authority.issue("server", &Wish { hosts: vec!["secure.sock"], ..Wish::default() })?;
@@ -25,7 +25,7 @@ fn both_command_lines_through_a_file() -> Result<()> {
         let at = |name: &str| folder.path().join(name).display().to_string();
         let (plain, secure) = (format!("unix://{}", at("plain.sock")), format!("unixs://{}", at("secure.sock")));
         let (client, peer) = free_ports()?;
-        // What a member that was killed leaves behind is in nobody's way.
+        // A stale socket file from a killed member must not block startup.
         drop(std::os::unix::net::UnixListener::bind(at("plain.sock"))?);
         let flags = vec![
             format!("--listen-client-urls=http://{client},{plain},{secure}"),
@@ -57,7 +57,7 @@ fn both_command_lines_through_a_file() -> Result<()> {
 }
 
 #[test]
-fn metrics_and_http_through_a_file() -> Result<()> {
+fn metrics_and_http_work_over_a_unix_socket() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let at = |name: &str| folder.path().join(name);
     let flags = vec![

@@ -1,4 +1,4 @@
-//! TLS on the real binary, with certificates made here, and beside a real etcd wherever it has an answer.
+//! Tests TLS on the real binary with generated certificates, comparing with etcd where possible.
 
 use std::{
     fs,
@@ -18,11 +18,11 @@ use conclave_tests::{
 };
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
-/// Longer than anything here takes on a busy machine, a handshake's own limit included.
+/// Longer than any step on a busy machine, including the handshake timeout.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 #[test]
-fn both_command_lines_with_certificates() -> Result<()> {
+fn both_clis_work_with_client_certificates() -> Result<()> {
     let papers = Papers::new()?;
     let stranger = Authority::new(papers.folder.path(), "stranger", (-1, 30))?;
     let wrong = stranger.issue("wrong", &Wish::default())?;
@@ -53,10 +53,10 @@ fn both_command_lines_with_certificates() -> Result<()> {
     Ok(())
 }
 
-/// What a client shows, and whether it comes in: to clients' port, the port for metrics and members' port.
+/// A client certificate, and whether the client, metrics and peer ports accept it.
 type Case<'a> = (&'static str, Option<&'a Issued>, [bool; 3]);
 
-/// A server with TLS on all its ports, which asks for certificates on each of them; clients', metrics and members' ports.
+/// Starts a server that requires client certificates everywhere. Returns its client, metrics and peer addresses.
 fn secure_everywhere(kind: Kind, papers: &Papers, trusted: &Path, revoked: &Path) -> Result<(Server, [SocketAddr; 3])> {
     let ((client, peer), (metrics, _)) = (free_ports()?, free_ports()?);
     let mut flags = Vec::new();
@@ -73,9 +73,9 @@ fn secure_everywhere(kind: Kind, papers: &Papers, trusted: &Path, revoked: &Path
     Ok((Server::start(kind, &options)?, [client, metrics, peer]))
 }
 
-/// The table of `each listener × each defect`. etcd is held to it as well.
+/// Checks every certificate defect on every listener, for both servers.
 #[test]
-fn each_defect_of_a_certificate_on_each_listener() -> Result<()> {
+fn each_listener_validates_certificates_as_etcd_does() -> Result<()> {
     let papers = Papers::new()?;
     let issue = |name: &str, wish: Wish| papers.authority.issue(name, &wish);
     let good = || Wish::default();
@@ -93,7 +93,7 @@ fn each_defect_of_a_certificate_on_each_listener() -> Result<()> {
     let for_servers = issue("for-servers", Wish { usages: vec![ServerAuth], ..good() })?;
     let for_clients = issue("for-clients", Wish { usages: vec![ClientAuth], ..good() })?;
     let for_anything = issue("for-anything", Wish { usages: Vec::new(), ..good() })?;
-    // Trusted itself, and signed by an authority that is not.
+    // Directly trusted, but signed by an untrusted CA.
     let pinned = stranger.issue("pinned", &Wish { is_authority: true, ..good() })?;
     let mut trusted = Vec::new();
     for file in [&papers.authority.file, &late.file, &pinned.certificate] {
@@ -109,16 +109,16 @@ fn each_defect_of_a_certificate_on_each_listener() -> Result<()> {
         ("none", None, none),
         ("expired", Some(&expired), none),
         ("not yet valid", Some(&early), none),
-        ("of an unknown authority", Some(&unknown), none),
-        ("of an authority that has expired", Some(&of_late), none),
+        ("from an unknown CA", Some(&unknown), none),
+        ("from an expired CA", Some(&of_late), none),
         ("revoked", Some(&revoked), none),
         ("without a host", Some(&nowhere), all),
         ("for another host", Some(&elsewhere), clients_only),
         ("for this host's name", Some(&by_name), all),
         ("for servers only", Some(&for_servers), none),
         ("for clients only", Some(&for_clients), all),
-        ("for whatever", Some(&for_anything), all),
-        ("trusted itself", Some(&pinned), all),
+        ("for any usage", Some(&for_anything), all),
+        ("directly trusted", Some(&pinned), all),
     ];
     for kind in [Kind::Etcd, Kind::Conclave] {
         let (server, [client, metrics, peer]) = secure_everywhere(kind, &papers, &authorities, &list)?;
@@ -142,7 +142,7 @@ fn each_defect_of_a_certificate_on_each_listener() -> Result<()> {
     Ok(())
 }
 
-/// Looks until it is so.
+/// Polls until `look` succeeds.
 fn until(what: &str, mut look: impl FnMut() -> Result<()>) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -154,9 +154,9 @@ fn until(what: &str, mut look: impl FnMut() -> Result<()>) -> Result<()> {
     }
 }
 
-/// New certificates, a new authority and a new list of revoked ones count from the next handshake; what stands stands.
+/// New certificates, CAs and revocation lists apply from the next handshake.
 #[test]
-fn files_change_under_a_watch_and_puts() -> Result<()> {
+fn tls_files_reload_without_breaking_connections() -> Result<()> {
     let papers = Papers::new()?;
     let served = papers.authority.issue("served", &Wish::default())?;
     let list = papers.file("revoked.crl");
@@ -166,23 +166,23 @@ fn files_change_under_a_watch_and_puts() -> Result<()> {
     let server = secure(Kind::Conclave, flags)?;
     let ctl = Ctl::new(server.client, &papers, Some(&papers.good));
     let watch = ctl.bare.follow(&ctl.args(&["watch", "k"]))?;
-    // The first event shows that the watch stands; the puts before it are nobody's.
+    // The first event shows that the watch is active; earlier puts are ignored.
     until("event", || {
         ctl.says(&["put", "k", "before"], "OK\n")?;
-        watch.lines.recv_timeout(Duration::from_millis(200)).context("a line")?;
+        watch.lines.recv_timeout(Duration::from_millis(200)).context("command has no arguments")?;
         Ok(())
     })?;
     let shown = || Ok::<_, anyhow::Error>(get(server.client, "/health", Some(&papers.good))?.1);
     let before = shown()?;
 
-    // A pair of which the key has not come yet: the old one goes on.
+    // While the new key is missing, the old pair stays in use.
     let key = fs::read(&served.key)?;
     papers.authority.issue("served", &Wish::default())?;
     let new_key = fs::read(&served.key)?;
     fs::write(&served.key, key)?;
     assert_eq!(shown()?, before);
     fs::write(&served.key, new_key)?;
-    assert_ne!(shown()?, before, "the new certificate counts at once");
+    assert_ne!(shown()?, before, "the new certificate was not loaded");
 
     // A client's certificate is revoked, then the list cannot be read at all.
     let other = papers.authority.issue("other", &Wish::default())?;
@@ -191,11 +191,11 @@ fn files_change_under_a_watch_and_puts() -> Result<()> {
     assert!(get(server.client, "/health", Some(&other)).is_err(), "revoked");
     shown()?;
     fs::write(&list, "nonsense")?;
-    assert!(shown().is_err(), "nobody knows who is revoked");
+    assert!(shown().is_err(), "an unreadable revocation list must reject all clients");
     papers.authority.revoke(&list, &[&other])?;
     shown()?;
 
-    // Another authority takes over; whoever was let in stays.
+    // Replace the CA; existing connections stay open.
     let next = Authority::new(papers.folder.path(), "next", (-1, 30))?;
     let of_next = next.issue("of-next", &Wish::default())?;
     assert!(get(server.client, "/health", Some(&of_next)).is_err());
@@ -206,9 +206,9 @@ fn files_change_under_a_watch_and_puts() -> Result<()> {
     Ok(())
 }
 
-/// Connections that say half a sentence, or nonsense, are closed in time and keep nobody else out.
+/// Such connections are closed in time.
 #[test]
-fn half_a_handshake_and_garbage() -> Result<()> {
+fn partial_handshakes_and_garbage_block_no_client() -> Result<()> {
     let papers = Papers::new()?;
     let server = secure(Kind::Conclave, papers.flags("", &papers.good, false))?;
     let open = |first: &[u8]| -> Result<TcpStream> {
@@ -217,7 +217,7 @@ fn half_a_handshake_and_garbage() -> Result<()> {
         stream.write_all(first)?;
         Ok(stream)
     };
-    // The head of a record with a hello of 512 bytes, of which the first few come.
+    // The header of a record with a 512-byte ClientHello, and only its first bytes.
     let half = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
     let mut silent = (0..300).map(|n| open(&half[..n % half.len()])).collect::<Result<Vec<_>>>()?;
     let began = Instant::now();
@@ -225,12 +225,12 @@ fn half_a_handshake_and_garbage() -> Result<()> {
         [b"GET / HTTP/1.1\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0; 900], &[0xff; 900]];
     for first in nonsense {
         let mut answer = Vec::new();
-        // An alert or nothing, and the end; a reset is an end too.
+        // Expect at most an alert, then a close or reset.
         let _ = open(first)?.read_to_end(&mut answer);
         assert!(answer.len() < 16, "{answer:?}");
     }
     Ctl::new(server.client, &papers, None).says(&["put", "a", "1"], "OK\n")?;
-    assert!(began.elapsed() < Duration::from_secs(10), "it waited for those that say nothing");
+    assert!(began.elapsed() < Duration::from_secs(10), "the client was blocked by idle connections");
     for stream in &mut silent {
         let ended = stream.read(&mut [0; 64]);
         assert!(!matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock), "still open");
@@ -246,12 +246,12 @@ fn refuse(kind: Kind, data: &Path, flags: &[String]) -> Result<Ended> {
     command.args(["listen", "advertise"].map(|what| format!("--{what}-client-urls=https://{client}")));
     command.arg(format!("--listen-peer-urls=http://{peer}")).args(flags);
     let ended = run_to_end(command)?;
-    ensure!(!ended.status.success(), "{} {flags:?} ended well", kind.name());
+    ensure!(!ended.status.success(), "{} {flags:?} succeeded unexpectedly", kind.name());
     Ok(ended)
 }
 
 #[test]
-fn what_cannot_work_stops_the_start() -> Result<()> {
+fn unusable_certificates_stop_the_start() -> Result<()> {
     let papers = Papers::new()?;
     let data = papers.file("data");
     let other = papers.authority.issue("other", &Wish::default())?;
@@ -279,14 +279,13 @@ fn what_cannot_work_stops_the_start() -> Result<()> {
         for word in words {
             assert!(ended.stderr.contains(word), "{flags:?}: no {word:?} in {}", ended.stderr);
         }
-        assert!(!data.exists(), "{flags:?} left a data folder behind");
+        assert!(!data.exists(), "{flags:?} left a data directory behind");
     }
     Ok(())
 }
 
-/// Where etcd refuses a start line, it is refused in its words.
 #[test]
-fn start_lines_that_etcd_refuses() -> Result<()> {
+fn invalid_tls_flags_give_etcds_errors() -> Result<()> {
     let papers = Papers::new()?;
     let good = papers.flags("", &papers.good, false);
     let cases: [(&[&str], &str); 6] = [
@@ -321,7 +320,7 @@ fn start_lines_that_etcd_refuses() -> Result<()> {
 }
 
 #[test]
-fn versions_and_names_that_are_allowed() -> Result<()> {
+fn version_and_name_restrictions_are_enforced() -> Result<()> {
     let papers = Papers::new()?;
     let other = papers.authority.issue("other", &Wish { hosts: vec!["other.example"], ..Wish::default() })?;
     for kind in [Kind::Etcd, Kind::Conclave] {
@@ -337,7 +336,7 @@ fn versions_and_names_that_are_allowed() -> Result<()> {
 }
 
 #[test]
-fn certificates_that_are_made_in_the_first_start() -> Result<()> {
+fn auto_tls_generates_certificates_once() -> Result<()> {
     for kind in [Kind::Etcd, Kind::Conclave] {
         let folder = tempfile::tempdir()?;
         let data_dir = Some(folder.path().join("data"));
@@ -356,14 +355,14 @@ fn certificates_that_are_made_in_the_first_start() -> Result<()> {
             let printed = Bare::new(client).run(&[&endpoint, &trusting, "put", "a", "1"], "")?;
             assert!(printed.success, "{}: {printed:?}", kind.name());
             let now = fs::read(&made)?;
-            assert_eq!(first.get_or_insert_with(|| now.clone()), &now, "made once");
+            assert_eq!(first.get_or_insert_with(|| now.clone()), &now, "the certificate was regenerated");
             server.stop()?;
         }
     }
     Ok(())
 }
 
-/// Who sends no token is the user whom the certificate names, without any password.
+/// A client without a token is authenticated by its certificate.
 #[test]
 fn the_common_name_is_the_user() -> Result<()> {
     let papers = Papers::new()?;

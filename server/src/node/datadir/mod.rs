@@ -22,7 +22,7 @@
 //! - A foreign directory is not modified. Without an identity it must contain no reserved name; unrelated files are
 //!   ignored (`a_foreign_directory_is_left_untouched`).
 //! - A lost log is never mistaken for a first start. The identity is durable before the first Raft write, and records
-//!   when the log exists (`crash_at_every_call_of_the_identity` in the test crate).
+//!   when the log exists (`the_identity_survives_a_crash_at_every_call` in the test crate).
 //! - A peer's incarnation is durable before its first message is accepted, and is never replaced
 //!   (`peers_are_remembered`, assertion in [`KnownPeers::remember`]).
 //! - No member starts in a partly restored or rebootstrapped directory, which holds `unfinished` throughout (`restore`

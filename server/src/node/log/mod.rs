@@ -31,7 +31,7 @@
 //! - Only [`LogStore::persist`] creates a [`Persisted`], after the sync (`log_torture` crashes at every file operation
 //!   and loses any subset of unsynced sectors).
 //! - Stale data after a torn record never rejoins the chain. Each open writes a record with a new epoch, and each reuse
-//!   of a file has a new generation (`log_torture`, `torn_tail_stays_dead`).
+//!   of a file has a new generation (`log_torture`, `a_discarded_tail_never_reappears`).
 //! - The term and vote never regress, and there is one vote per term (assertions in `store.rs` and `hard_state.rs`;
 //!   `log_torture`).
 //! - No entry has a later term than the HardState, which is synced first (assertion).

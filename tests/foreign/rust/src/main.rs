@@ -11,7 +11,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 async fn connect(args: &[String], password: &str) -> std::result::Result<Client, etcd_client::Error> {
     let [host, port, authority, certificate, key, user, _] = args else { panic!("seven arguments") };
-    let read = |path: &String| fs::read(path).expect("a file");
+    let read = |path: &String| fs::read(path).expect("no file found");
     let tls = TlsOptions::new()
         .ca_certificate(Certificate::from_pem(read(authority)))
         .identity(Identity::from_pem(read(certificate), read(key)));

@@ -68,7 +68,7 @@ impl Shim {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     fn sync(&self, inode: Inode, reply: ReplyEmpty) {

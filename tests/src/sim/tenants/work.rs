@@ -159,7 +159,7 @@ impl Bank {
         let is_lost = books.is_busy && self.0.random().is_multiple_of(10);
         let stage = &mut books.stages.entry(id.to_owned()).or_default()[self.1];
         *stage = change(*stage);
-        if is_lost { Err("no answer".to_owned()) } else { Ok(*stage) }
+        if is_lost { Err("no response".to_owned()) } else { Ok(*stage) }
     }
 }
 

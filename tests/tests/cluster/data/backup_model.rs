@@ -192,7 +192,7 @@ impl World {
             }
             Step::RestorePoint => {
                 let (backup, end) =
-                    self.listed(&self.current)?.into_iter().max_by_key(|(_, end)| *end).context("a backup")?;
+                    self.listed(&self.current)?.into_iter().max_by_key(|(_, end)| *end).context("no backup")?;
                 let first = backup["revision"].as_i64().context("a revision")?;
                 let wanted = first + i64::from(self.rng.random::<u16>()) % (end - first + 1);
                 let arguments = format!("--to-revision={wanted} --allow-incomplete={}", !self.lost.is_empty());
@@ -237,7 +237,8 @@ async fn check(cloud: Cloud, seed: u64, rounds: usize) -> Result<()> {
     for history in &world.lost {
         let (backup, _) =
             world.listed(history)?.into_iter().max_by_key(|(_, end)| *end).context("a lost cluster's backup")?;
-        let arguments = format!("{} --to-revision={}", backup["name"].as_str().context("a name")?, history.stored);
+        let arguments =
+            format!("{} --to-revision={}", backup["name"].as_str().context("missing name")?, history.stored);
         ensure!(world.restore(history, &arguments).await? == history.stored, "seed {seed}");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Reads that are begun on the runtime, and taken off it at a long run of deleted keys, tell all that is behind that run.
+//! A read that moves off the async runtime at a long run of deleted keys still returns the keys after that run.
 
 use anyhow::{Result, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
@@ -17,7 +17,7 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn pages_and_counts_go_on_behind_many_deleted_keys() -> Result<()> {
+async fn pages_and_counts_continue_past_many_deleted_keys() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut kv = Client::connect(&server.url()).await?.kv;
     for first in (0..3_000).step_by(100) {

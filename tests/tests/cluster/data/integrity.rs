@@ -1,4 +1,5 @@
-//! Members that rot, differ or crawl while they run. Whoever starts a member again stands in for systemd or Kubernetes.
+//! Tests running members with corrupt, diverged or slow storage. The tests restart members as systemd or Kubernetes
+//! would.
 
 use std::{fs, os::unix::fs::FileExt, time::Duration};
 
@@ -23,23 +24,23 @@ async fn filled(size: usize, flags: &[&str]) -> Result<Growing> {
     Ok(cluster)
 }
 
-/// With its state in tables that no compaction is going to read.
+/// Stops a member with its state in tables that no compaction will read.
 async fn stop(cluster: &mut Growing, n: usize) -> Result<()> {
     cluster.client(n).await?.maintenance.defragment(pb::DefragmentRequest {}).await?;
     eventually("compaction", async || {
         cluster.logs().contains("compacted the whole store").then_some(()).context("not yet")
     })
     .await?;
-    let mut server = cluster.members[n].server.take().context("it runs")?;
+    let mut server = cluster.members[n].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || server.stop()).await?.map(drop)
 }
 
-/// The largest file of a folder, in its place.
+/// Corrupts the largest file of a directory in place.
 fn rot(cluster: &Growing, n: usize, folder: &str) -> Result<()> {
     let files = cluster.members[n].data_dir.join(folder).read_dir()?.flatten().map(|file| file.path());
     let written =
         files.filter(|file| file.ends_with("00000000.seg") || file.extension().is_some_and(|end| end == "sst"));
-    let file = written.max_by_key(|file| file.metadata().map_or(0, |file| file.len())).context("a file")?;
+    let file = written.max_by_key(|file| file.metadata().map_or(0, |file| file.len())).context("no file found")?;
     Ok(fs::OpenOptions::new().write(true).open(file)?.write_all_at(b"not what was written", 100_000)?)
 }
 
@@ -49,21 +50,21 @@ async fn reaches(cluster: &Growing, n: usize, name: &str, least: f64) -> Result<
 }
 
 async fn heals(cluster: &mut Growing, n: usize, why: &str) -> Result<()> {
-    let words = cluster.members[n].server.take().context("it runs")?.last_words()?;
+    let words = cluster.members[n].server.take().context("the member is not running")?.last_words()?;
     ensure!(words.contains("data-damaged") && words.contains(why), "{words}");
     cluster.start(n)?;
-    let said = fs::read_to_string(cluster.members[n].options.log.as_ref().context("a log")?)?;
+    let said = fs::read_to_string(cluster.members[n].options.log.as_ref().context("no log file")?)?;
     ensure!(said.contains("has recovered") && !cluster.members[n].data_dir.join("kv.aside").exists(), "{said}");
     ensure!(everything(&cluster.client(n).await?, 0).await? == everything(&cluster.client(0).await?, 0).await?);
     agree(&cluster.urls()).await.map(drop)
 }
 
 #[tokio::test]
-async fn a_scrub_finds_rot_and_the_member_heals_when_it_can_be_spared() -> Result<()> {
+async fn scrub_detects_corruption_and_repair_waits_for_a_spare_quorum() -> Result<()> {
     let mut cluster = filled(3, &[SCRUB]).await?;
     stop(&mut cluster, 1).await?;
     cluster.start(1)?;
-    // All of it is in its cache from here on.
+    // This loads all data into its cache.
     agree(&cluster.urls()).await?;
     cluster.kill(2)?;
     cluster.leader().await?;
@@ -78,9 +79,9 @@ async fn a_scrub_finds_rot_and_the_member_heals_when_it_can_be_spared() -> Resul
     heals(&mut cluster, 2, ".seg").await
 }
 
-/// Its start line says nothing of who the members are.
+/// Its flags do not list the other members.
 #[tokio::test]
-async fn a_read_finds_rot_in_a_member_that_came_later() -> Result<()> {
+async fn a_read_detects_corruption_in_a_member_that_joined_later() -> Result<()> {
     let mut cluster = filled(2, &[]).await?;
     let n = cluster.add(0, false).await?;
     cluster.has_started(0, n).await?;
@@ -93,7 +94,7 @@ async fn a_read_finds_rot_in_a_member_that_came_later() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_member_that_is_alone_says_so_and_keeps_what_it_has() -> Result<()> {
+async fn a_sole_member_reports_corruption_and_keeps_its_data() -> Result<()> {
     let mut cluster = filled(1, &[SCRUB]).await?;
     stop(&mut cluster, 0).await?;
     rot(&cluster, 0, "kv")?;
@@ -106,7 +107,7 @@ async fn a_member_that_is_alone_says_so_and_keeps_what_it_has() -> Result<()> {
     put(&cluster.client(0).await?, "z", "still", 0).await.map(drop)
 }
 
-/// Its checksums are right, as after a bit that flipped in memory.
+/// Starts a cluster in which one member has wrong data with valid checksums, as after a bit flip in memory.
 async fn differing(size: usize, flags: &[&str]) -> Result<Growing> {
     let mut cluster = filled(size, flags).await?;
     stop(&mut cluster, 1).await?;
@@ -115,20 +116,20 @@ async fn differing(size: usize, flags: &[&str]) -> Result<Growing> {
     let client = cluster.client(0).await?;
     put(&client, "k000006", "alike", 0).await?;
     reaches(&cluster, 1, "conclave_entries_compared_total", 1.0).await?;
-    // If it leads, it may end before it has answered.
+    // If it is the leader, it may exit before responding.
     let _ = put(&client, "k000007", "replaces something else there", 0).await;
     Ok(cluster)
 }
 
 #[tokio::test]
-async fn a_member_that_is_outvoted_heals() -> Result<()> {
+async fn an_outvoted_member_repairs_itself() -> Result<()> {
     let mut cluster = differing(3, &[]).await?;
     heals(&mut cluster, 1, "the results of entries").await?;
     put(&cluster.client(1).await?, "no", "alarm", 0).await.map(drop)
 }
 
 #[tokio::test]
-async fn otherwise_there_is_an_alarm() -> Result<()> {
+async fn divergence_raises_an_alarm_without_a_majority_or_self_repair() -> Result<()> {
     for (size, flag) in [(2, "--self-heal=true"), (3, "--self-heal=false")] {
         let cluster = differing(size, &[flag]).await?;
         let member_id = if size == 2 { 0 } else { cluster.id(0, "m2").await? };
@@ -144,27 +145,28 @@ async fn otherwise_there_is_an_alarm() -> Result<()> {
 }
 
 fn slow_disk(cluster: &Growing, n: usize, delay: Duration) -> Option<SlowDisk> {
-    let server = cluster.members[n].server.as_ref().expect("it runs");
+    let server = cluster.members[n].server.as_ref().expect("the member is not running");
     SlowDisk::of(server, delay).inspect_err(|why| skip(&format!("no strace that may attach ({why:#})"))).ok()
 }
 
-/// How soon, and what clients feel: `make availability`.
+/// `make availability` measures the delay and the impact on clients.
 #[tokio::test]
-async fn a_leader_with_a_slow_disk_hands_over() -> Result<()> {
+async fn a_leader_with_a_slow_disk_transfers_leadership() -> Result<()> {
     let cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
     let (slow, writers) = (cluster.leader().await?, Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(20)));
     let Some(_disk) = slow_disk(&cluster, slow, Duration::from_millis(500)) else { return Ok(()) };
     reaches(&cluster, slow, "conclave_slow_disk_hand_overs_total", 1.0).await?;
-    eventually("other leader", async || (cluster.leader().await? != slow).then_some(()).context("the same")).await?;
+    eventually("new leader", async || (cluster.leader().await? != slow).then_some(()).context("leader unchanged"))
+        .await?;
     writers.more(100).await?;
     let (acknowledged, url) = (writers.stop()?, cluster.urls().remove((slow + 1) % 3));
     // The last writes may have been acknowledged by a member that is ahead of this one.
-    eventually("copy of all that was written", async || acknowledged.check(&url, "w/").await).await
+    eventually("replication of all writes", async || acknowledged.check(&url, "w/").await).await
 }
 
-/// The disk is slow, so the room stays taken for long.
+/// A slow disk keeps the write slots occupied.
 #[tokio::test]
-async fn a_flood_leaves_room_for_others_and_for_what_is_urgent() -> Result<()> {
+async fn a_write_flood_does_not_block_other_clients_or_urgent_requests() -> Result<()> {
     let cluster = Growing::begin(Kind::Conclave, &["--max-writes=10"])?;
     let (flood, mut other) = (cluster.client(0).await?, cluster.client(0).await?);
     other.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
@@ -175,7 +177,7 @@ async fn a_flood_leaves_room_for_others_and_for_what_is_urgent() -> Result<()> {
             puts.spawn(async move { put(&client, "a", 1, 0).await });
         }
         for _ in 0..refusals {
-            let answer = puts.join_next().await.context("an answer")??;
+            let answer = puts.join_next().await.context("no response")??;
             ensure!(format!("{answer:?}").contains("too many requests"), "{answer:?}");
         }
     }

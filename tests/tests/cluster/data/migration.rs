@@ -1,4 +1,4 @@
-//! From the real etcd and back to it, by the tools that people have.
+//! Tests migration from and to the real etcd with the standard tools.
 
 use std::{fs, path::Path};
 
@@ -14,16 +14,16 @@ use conclave_tests::{
 
 use super::{compact, done, everything, fill, put, refused, serve};
 
-/// Out of the way of the script's.
+/// Outside the range of lease IDs that the script uses.
 const LEASE: i64 = 1_000;
 
 fn root(folder: &Path, server: &Server, line: &str) -> Result<String> {
     done(folder, &format!("etcdctl --endpoints={} --user=root:secret {line}", server.client))
 }
 
-/// Keys, history with a compaction at a deletion, leases, users.
+/// Writes keys, leases, users, and history that is compacted at a deletion.
 async fn live(folder: &Path, (server, client): &(Server, Client), keys: usize) -> Result<()> {
-    // They are listed in the order in which they end.
+    // Leases are listed in expiry order.
     for (id, ttl) in [(LEASE, 1_000_000), (-LEASE, 2_000_000), (LEASE + 1, 3_000_000)] {
         client.lease.clone().lease_grant(pb::LeaseGrantRequest { id, ttl }).await?;
     }
@@ -49,7 +49,7 @@ async fn live(folder: &Path, (server, client): &(Server, Client), keys: usize) -
     Ok(())
 }
 
-/// All that a server holds, which has authentication on; it is off afterwards.
+/// Reads all state from a server that has authentication on, and turns it off.
 async fn answers(folder: &Path, (server, client): &(Server, Client)) -> Result<impl PartialEq + use<>> {
     let alice = format!("etcdctl --endpoints={} --user=alice:wonder", server.client);
     refused(folder, &format!("{alice} put /bulk/1 x"), "permission denied")?;
@@ -74,7 +74,7 @@ async fn answers(folder: &Path, (server, client): &(Server, Client)) -> Result<i
     Ok((said, hash.hash, first, leases, past, watchers::everything(&server.url(), first, last).await?))
 }
 
-/// Saves by etcdctl, makes a server of the other kind of it, and compares.
+/// Saves a snapshot with etcdctl, restores it into the other kind of server, and compares the two.
 async fn cross(folder: &Path, from: &(Server, Client), name: &str) -> Result<(Server, Client)> {
     root(folder, &from.0, "auth enable")?;
     root(folder, &from.0, &format!("snapshot save {name}.db"))?;
@@ -88,7 +88,7 @@ async fn cross(folder: &Path, from: &(Server, Client), name: &str) -> Result<(Se
     };
     done(folder, &format!("{tool} {name}.db --data-dir={name}"))?;
     let to = serve(kind, &folder.join(name)).await?;
-    ensure!(answers(folder, from).await? == answers(folder, &to).await?, "{name}: the two hold different things");
+    ensure!(answers(folder, from).await? == answers(folder, &to).await?, "{name}: the servers hold different data");
     Ok(to)
 }
 
@@ -98,38 +98,39 @@ async fn there_and_back(keys: usize, ops: u64) -> Result<()> {
     let etcd = serve(Kind::Etcd, &folder.join("first")).await?;
     live(folder, &etcd, keys).await?;
     let ours = cross(folder, &etcd, "in").await?;
-    // Before any script, which soon deletes everything.
+    // Migrate before the script runs, because it soon deletes all keys.
     let back = cross(folder, &ours, "out").await?;
     let again = cross(folder, &back, "in-again").await?;
     for (seed, (first, second)) in (1..).zip([(&etcd, &ours), (&back, &again)]) {
         run(&Config { urls: [first.0.url(), second.0.url()], seed, ops, mutation: None, complete: false }).await?;
     }
     cross(folder, &ours, "out-after-the-script").await?;
-    // etcd has written in our trees, and they are still trees.
+    // The exported B+trees must still be valid after etcd has written to them.
     root(folder, &back.0, "snapshot save used.db")?;
     done(folder, "etcdutl snapshot status used.db").map(drop)
 }
 
 #[tokio::test]
-async fn in_and_out() -> Result<()> {
+async fn data_survives_import_and_export() -> Result<()> {
     there_and_back(3_000, 1_000).await
 }
 
 #[tokio::test]
 #[ignore = "long: 100,000 keys, five times"]
-async fn in_and_out_with_100_000_keys() -> Result<()> {
+async fn a_hundred_thousand_keys_survive_import_and_export() -> Result<()> {
     there_and_back(100_000, 5_000).await
 }
 
-/// As `docs/migration.md` has it: all stop, one member's database is imported everywhere, all start with the flags they had.
+/// Follows `docs/migration.md`: stop all members, import one member's database on each, and restart with the same
+/// flags.
 #[tokio::test]
-async fn three_members_move_with_one_restart() -> Result<()> {
+async fn three_members_migrate_with_one_restart() -> Result<()> {
     let (folder, mut cluster) = (tempfile::tempdir()?, Cluster::start(Kind::Etcd, 3, 1)?);
     done(folder.path(), &format!("etcdctl --endpoints={} put a 1", cluster.members[0].client))?;
     let before = cluster.agree().await?;
     let import = format!("conclavectl import etcd-snapshot {}/member/snap/db", cluster.members[0].data_dir.display());
     refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "etcd is still running on it")?;
-    let mut first = cluster.members[0].server.take().context("it runs")?;
+    let mut first = cluster.members[0].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || first.stop()).await??;
     refused(folder.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
     refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must be one of")?;

@@ -51,10 +51,10 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
     let writers = Writers::start(sides[0].urls(), 8, "a/w");
     for side in &mut sides {
         writers.more(300).await?;
-        // The one before is killed when the next one runs already.
+        // The previous mirror is killed after the next one starts.
         mirror = start("")?;
-        // It tries nothing again before it has claimed the checkpoint.
-        mirror.lines.recv_timeout(PATIENCE).context("a mirror that follows")?;
+        // A mirror does not retry until it has claimed the checkpoint.
+        mirror.lines.recv_timeout(PATIENCE).context("the mirror did not start following")?;
         writers.more(300).await?;
         side.kill(0)?;
         side.leader().await?;
@@ -66,7 +66,7 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
     alike(&clients, false).await?;
     ensure!(mirror.stop()? == Some(0));
 
-    // It goes on where it was, and finds that the source has forgotten what came next.
+    // It resumes from its checkpoint and finds that the source has compacted the next revisions.
     ensure!(delete("a/002")?.success);
     let now = put(&clients[0], "a/000001", "again", 0).await?;
     compact(&clients[0], now).await?;
@@ -77,7 +77,7 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
 
     done(folder.path(), &format!("conclavectl {line} --finish"))?;
     alike(&clients, true).await?;
-    // The one that still runs writes no more, and ends.
+    // The superseded mirror stops writing and exits.
     put(&clients[0], "a/late", 1, 0).await?;
     ensure!(mirror.until("its end").is_err() && mirror.stop()? == Some(1));
     let mut rest = everything(&clients[1], 0).await?.1;
@@ -87,11 +87,11 @@ async fn across_breaks(from: Kind, to: Kind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn from_etcd() -> Result<()> {
+async fn a_mirror_from_etcd_survives_interruptions() -> Result<()> {
     across_breaks(Kind::Etcd, Kind::Conclave).await
 }
 
 #[tokio::test]
-async fn to_etcd() -> Result<()> {
+async fn a_mirror_to_etcd_survives_interruptions() -> Result<()> {
     across_breaks(Kind::Conclave, Kind::Etcd).await
 }

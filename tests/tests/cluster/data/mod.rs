@@ -1,4 +1,4 @@
-//! Data that moves, goes bad or goes away: in and out of etcd, mirrors, points in time, members that heal, disks that are slow.
+//! Tests migration, mirroring, point-in-time restore, self-repair and slow disks.
 
 mod backup_model;
 mod deleted;
@@ -18,9 +18,9 @@ use conclave_tests::{
     process::{Ended, Kind, Options, Server, conclavectl, peers, run_to_end},
 };
 
-/// A line for conclavectl, etcdctl or etcdutl, typed in a folder.
+/// Runs a conclavectl, etcdctl or etcdutl command line in a directory.
 fn typed(folder: &Path, line: &str) -> Result<Ended> {
-    let (program, arguments) = line.split_once(' ').context("a line")?;
+    let (program, arguments) = line.split_once(' ').context("command has no arguments")?;
     let mut command = Command::new(if program == "conclavectl" { conclavectl()? } else { peers()?.join(program) });
     command.args(arguments.split_whitespace()).current_dir(folder);
     run_to_end(command)
@@ -32,12 +32,12 @@ fn done(folder: &Path, line: &str) -> Result<String> {
     Ok(ended.stdout)
 }
 
-/// It says why, and leaves nothing in the folder.
+/// Checks that the command fails with `why` and creates no files.
 fn refused(folder: &Path, line: &str, why: &str) -> Result<()> {
     let before = folder.read_dir()?.count();
     let ended = typed(folder, line)?;
     ensure!(!ended.status.success() && ended.stderr.contains(why), "{line}: not {why:?}: {ended:?}");
-    ensure!(folder.read_dir()?.count() == before, "{line} left something");
+    ensure!(folder.read_dir()?.count() == before, "{line} left files behind");
     Ok(())
 }
 
@@ -51,14 +51,14 @@ async fn serve(kind: Kind, data: &Path) -> Result<(Server, Client)> {
 /// Returns the revision.
 async fn put(client: &Client, key: impl Into<String>, value: impl ToString, lease: i64) -> Result<i64> {
     let put = pb::PutRequest { key: key.into().into(), value: value.to_string().into(), lease, ..Default::default() };
-    Ok(client.kv.clone().put(put).await?.into_inner().header.context("a header")?.revision)
+    Ok(client.kv.clone().put(put).await?.into_inner().header.context("missing header")?.revision)
 }
 
-/// With the revision that the store has now.
+/// Returns the current revision and all keys at `revision`.
 async fn everything(client: &Client, revision: i64) -> Result<(i64, Vec<KeyValue>)> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let all = client.kv.clone().range(all).await?.into_inner();
-    Ok((all.header.context("a header")?.revision, all.kvs))
+    Ok((all.header.context("missing header")?.revision, all.kvs))
 }
 
 async fn compact(client: &Client, revision: i64) -> Result<()> {
@@ -66,7 +66,7 @@ async fn compact(client: &Client, revision: i64) -> Result<()> {
     Ok(())
 }
 
-/// A hundred keys in each revision, out of their order.
+/// Writes keys out of order, a hundred per revision.
 async fn fill(client: &Client, prefix: &str, keys: usize, lease: i64) -> Result<()> {
     for first in (0..keys).step_by(100) {
         let success = (first..first + 100).map(|n| {

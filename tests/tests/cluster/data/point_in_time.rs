@@ -1,4 +1,4 @@
-//! Backups with increments behind them: any revision and any time comes back exactly, or is refused.
+//! Tests incremental backups: a revision or time is either restored exactly or rejected.
 
 use std::{
     fs,
@@ -44,12 +44,19 @@ fn files(folder: &Path, below: &str) -> Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// Waits until the status file names a later second than this one.
+/// Waits until the timestamp in the status file is later than now.
 async fn goes_on(folder: &Path, what: &str) -> Result<()> {
     let (now, name) = (Utc::now().timestamp(), format!("conclave_backup_{what}_timestamp_seconds "));
     eventually(what, async || {
         let status = fs::read_to_string(folder.join("status"))?;
-        ensure!(status.lines().find_map(|line| line.strip_prefix(&name)).context("its line")?.parse::<i64>()? > now);
+        ensure!(
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(&name))
+                .context("metric missing from the status file")?
+                .parse::<i64>()?
+                > now
+        );
         Ok(())
     })
     .await
@@ -60,7 +67,7 @@ async fn write(client: &Client, count: usize) -> Result<()> {
     puts.buffer_unordered(50).try_for_each(async |_| Ok(())).await
 }
 
-/// What is restored is what the cluster had at the revision, and ends there. Returns its leases and roles.
+/// Checks that the restored state equals the cluster's at `revision`. Returns its numbers of leases and roles.
 async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64) -> Result<(usize, usize)> {
     let _ = fs::remove_dir_all(folder.join("data"));
     done(folder, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
@@ -72,17 +79,17 @@ async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64)
 }
 
 #[tokio::test]
-async fn the_middle_of_10_000_writes() -> Result<()> {
+async fn any_point_among_10_000_writes_is_restored_exactly() -> Result<()> {
     let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 3, Vec::new())?);
     let (folder, mut client) = (folder.path(), Client::connect(&cluster.urls()[2]).await?);
     let first = put(&client, "before", CANARY, 0).await?;
     let running = run(folder, &cluster, "")?;
-    let name = running.lines.recv_timeout(PATIENCE)?.split(' ').nth(1).context("its name")?.to_owned();
+    let name = running.lines.recv_timeout(PATIENCE)?.split(' ').nth(1).context("missing backup name")?.to_owned();
     write(&client, 2_500).await?;
     goes_on(folder, "increments").await?;
-    // None of the last ones: what is being stored at a stop is stored again, and then one of the two is not needed.
-    let needed = files(folder, "place/increments")?.pop().context("an increment")?;
-    // Neither its own death nor that of the member that it asks breaks the chain.
+    // Avoid the last increments: one in progress at a stop is stored again, which makes one copy redundant.
+    let needed = files(folder, "place/increments")?.pop().context("no increment")?;
+    // The chain survives the death of the backup process and of its source member.
     drop(running);
     write(&client, 2_500).await?;
     let running = run(folder, &cluster, "")?;
@@ -94,12 +101,13 @@ async fn the_middle_of_10_000_writes() -> Result<()> {
     cluster.kill(0)?;
     cluster.leader().await?;
     let all = client.cluster.member_list(pb::MemberListRequest::default()).await?.into_inner().members;
-    let id = all.iter().find(|member| member.name == cluster.members[0].name).context("the first")?.id;
+    let id =
+        all.iter().find(|member| member.name == cluster.members[0].name).context("the first member is not listed")?.id;
     eventually("removal", async || Ok(client.cluster.clone().member_remove(pb::MemberRemoveRequest { id }).await?))
         .await?;
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await?;
     write(&client, 5_000).await?;
-    ensure!(running.stop()? == Some(0) && files(folder, "place")?.len() == 2, "one backup");
+    ensure!(running.stop()? == Some(0) && files(folder, "place")?.len() == 2, "expected a clean stop and one backup");
 
     assert_eq!(comes_back(folder, &name, &client, first).await?, (0, 0));
     assert_eq!(comes_back(folder, "--to-revision=1234", &client, 1_234).await?, (0, 0));
@@ -113,7 +121,7 @@ async fn the_middle_of_10_000_writes() -> Result<()> {
 fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
     let increments = files(folder, "place/increments")?;
     for file in files(folder, "place")?.iter().chain(&increments) {
-        ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains(CANARY), "{file:?} can be read");
+        ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains(CANARY), "{file:?} is not encrypted");
     }
     let restore = |more: &str, why| refused(folder, &format!("conclavectl backup restore --data-dir=no {more}"), why);
     fs::write(folder.join("other"), "E".repeat(43) + "=")?;
@@ -124,7 +132,7 @@ fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
     restore(&format!("{FROM} --to-revision=99999"), "ends at revision")?;
     restore(&format!("{FROM} --to-time={:?}", Utc::now() + TimeDelta::hours(1)), "ends at revision")?;
     done(folder, &format!("conclavectl backup verify {FROM}"))?;
-    let another = increments.iter().find(|file| *file != victim).context("another increment")?;
+    let another = increments.iter().find(|file| *file != victim).context("no other increment")?;
     let (mut altered, another) = (fs::read(victim)?, fs::read(another)?);
     let cut = altered[..altered.len() - 1].to_vec();
     altered[60] ^= 1;
@@ -138,15 +146,15 @@ fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
     Ok(())
 }
 
-/// It has the same id, and its log has an entry where the chain ends.
+/// The new cluster has the same ID, and its log has an entry at the index where the old chain ends.
 #[tokio::test]
-async fn a_cluster_that_is_founded_again_gets_a_chain_of_its_own() -> Result<()> {
+async fn a_rebootstrapped_cluster_gets_its_own_chain() -> Result<()> {
     let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     for writes in [10, 100] {
         let client = Client::connect(&cluster.urls()[0]).await?;
         write(&client, writes).await?;
         let running = run(folder.path(), &cluster, "")?;
-        running.lines.recv_timeout(PATIENCE).context("a backup")?;
+        running.lines.recv_timeout(PATIENCE).context("no backup")?;
         let last = put(&client, "last", writes, 0).await?;
         ensure!(running.stop()? == Some(0));
         comes_back(folder.path(), "", &client, last).await?;
@@ -158,14 +166,14 @@ async fn a_cluster_that_is_founded_again_gets_a_chain_of_its_own() -> Result<()>
 }
 
 #[tokio::test]
-async fn backups_are_tried_and_increments_go_with_them() -> Result<()> {
+async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<()> {
     let (folder, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     let (folder, client) = (folder.path(), Client::connect(&cluster.urls()[0]).await?);
     let running =
         run(folder, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", folder.display()))?;
     running.lines.recv_timeout(PATIENCE)?;
     let oldest = files(folder, "place/increments")?.remove(0);
-    eventually("end of the first increment", async || {
+    eventually("deletion of the first increment", async || {
         write(&client, 5).await?;
         ensure!(!oldest.exists());
         Ok(())

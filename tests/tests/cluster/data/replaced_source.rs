@@ -82,7 +82,7 @@ async fn watchers_and_caches_notice_another_history() -> Result<()> {
         let mut source = Source::new(kind, &["ab", "cdefg", "h"]).await?;
         let client = conclave_client::Options::new([source.url()]).deadline(PATIENCE).connect().await?;
         let mut watcher = client.watch(Keys::prefix("k/"), 3);
-        ensure!(in_time("an event", watcher.next()).await??.revision == 3);
+        ensure!(in_time("watch event", watcher.next()).await??.revision == 3);
         let cache = Cache::fill(&client, Keys::prefix("k/"), CacheOptions::default()).await?;
 
         source.serve("ab")?;

@@ -89,6 +89,6 @@ fn any_command_has_the_same_effect_on_all_members() -> Result<()> {
 
 #[test]
 #[ignore = "long: 50,000 commands"]
-fn many_more_seeds() -> Result<()> {
+fn members_agree_over_many_more_seeds() -> Result<()> {
     run_seeds(12..212)
 }

@@ -132,6 +132,6 @@ async fn no_request_crashes_a_member_or_makes_members_differ() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "long: 40 rounds over all RPCs"]
-async fn many_more_seeds() -> Result<()> {
+async fn members_survive_and_agree_over_many_more_seeds() -> Result<()> {
     run_seeds(5..45).await
 }

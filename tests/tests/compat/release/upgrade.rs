@@ -31,7 +31,7 @@ async fn make_leader(cluster: &Cluster, member: usize) -> Result<()> {
     eventually("leadership transfer", async || {
         let status =
             Client::connect(&cluster.members[member].url()).await?.maintenance.status(pb::StatusRequest {}).await?;
-        let target_id = status.into_inner().header.context("a header")?.member_id;
+        let target_id = status.into_inner().header.context("missing header")?.member_id;
         let mut leader = Client::connect(&cluster.members[cluster.leader().await?].url()).await?;
         leader.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await?;
         Ok(())
@@ -52,7 +52,7 @@ async fn check_replication(cluster: &Cluster, member: usize) -> Result<()> {
     };
     client.kv.txn(pb::TxnRequest { success: vec![put("b"), put("a")], ..Default::default() }).await?;
     let revoked = client.lease.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await?;
-    let (revision, mut hashes) = (revoked.into_inner().header.context("a header")?.revision, Vec::new());
+    let (revision, mut hashes) = (revoked.into_inner().header.context("missing header")?.revision, Vec::new());
     cluster.caught_up().await?;
     for url in cluster.urls() {
         hashes.push(

@@ -1,6 +1,5 @@
-//! A follower behind a cut log gets the state as an archive, and dies at every single call to its disk on the way: while
-//! chunks are staged, while the log begins anew, while the state is put in. Whatever is left, it comes back, catches up,
-//! and ends with the bytes that the leader has. Writes go on all the time.
+//! Crashes a follower at every disk call while it stages a snapshot, resets its log and installs the state. It must
+//! restart, catch up and end with the leader's bytes. Writes continue throughout.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -14,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 
 use world::{Outcome, Seen, VICTIM, World};
 
-/// One run with a death at this call; false if the victim had caught up before.
+/// Runs once with a crash at this call. Returns false if the victim caught up first.
 fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     let mut world = World::prepared(outcome);
     world.rng = ChaCha8Rng::seed_from_u64(call);
@@ -22,19 +21,19 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     let first = world.machines[VICTIM].disk.calls();
     world.machines[VICTIM].disk.plan(first + call, Fault::Crash);
     world.start(VICTIM);
-    world.rounds_until("the first life", |world| world.machines[VICTIM].boots > 2 || world.caught_up());
+    world.rounds_until("the first boot", |world| world.machines[VICTIM].boots > 2 || world.caught_up());
     let died = world.machines[VICTIM].boots > 2;
     if died && call.is_multiple_of(3) {
-        // What a start does again dies too.
+        // Crash again during startup recovery.
         let now = world.machines[VICTIM].disk.calls();
         world.machines[VICTIM].disk.plan(now + 1 + call % 7, Fault::Crash);
     }
     world.rounds_until("catching up", World::caught_up);
     let leader = world.leader().unwrap();
     assert!(world.dump(leader) == world.dump(VICTIM), "call {call}, {outcome:?}: the states differ");
-    assert!(world.seen.archives > 0, "call {call}: it took an archive to get there");
+    assert!(world.seen.archives > 0, "call {call}: no snapshot was sent");
     let files = world.machines[VICTIM].disk.files("archive");
-    assert!(!files.contains_key("staged"), "call {call}: what was put in is removed");
+    assert!(!files.contains_key("staged"), "call {call}: the installed snapshot was not removed");
     total.archives += world.seen.archives;
     total.resumed += world.seen.resumed;
     total.redone += world.seen.redone;
@@ -44,7 +43,7 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
 }
 
 #[test]
-fn a_death_at_any_disk_call_is_survived() {
+fn snapshot_install_survives_a_crash_at_any_disk_call() {
     let (mut runs, mut total) = (0, Seen::default());
     for outcome in [Outcome::Killed, Outcome::AllLost, Outcome::SomeLost] {
         for call in 1.. {
@@ -56,14 +55,13 @@ fn a_death_at_any_disk_call_is_survived() {
     }
     let Seen { archives, resumed, redone, installed, ignored, .. } = total;
     println!(
-        "{runs} runs: {archives} archives, {resumed} resumed at a chunk, {installed} installed, {redone} put in again at \
-         a start, {ignored} of no use"
+        "{runs} runs: {archives} snapshots, {resumed} resumed, {installed} installed, {redone} redone, {ignored} ignored"
     );
-    assert!(runs > 100 && resumed > 3 && redone > 5, "the interesting cases were met");
+    assert!(runs > 100 && resumed > 3 && redone > 5, "too few cases were covered");
 }
 
 #[test]
-fn without_a_crash_it_is_one_archive() {
+fn one_snapshot_suffices_without_a_crash() {
     let mut world = World::prepared(Outcome::Killed);
     world.start(VICTIM);
     world.rounds_until("catching up", World::caught_up);
@@ -71,5 +69,5 @@ fn without_a_crash_it_is_one_archive() {
     let leader = world.leader().unwrap();
     assert!(world.dump(leader) == world.dump(VICTIM));
     let files = world.machines[VICTIM].disk.files("archive");
-    assert!(files.is_empty(), "the staged file is gone: {:?}", files.keys());
+    assert!(files.is_empty(), "staged files remain: {:?}", files.keys());
 }

@@ -1,4 +1,4 @@
-//! A death between giving the staged archive its name and making that durable, and then the power.
+//! Tests a crash between renaming a staged snapshot and syncing its directory, followed by a power loss.
 
 use conclave_server::{
     engine::Engine,
@@ -27,7 +27,7 @@ fn archive() -> Archive {
     Archive::new(view, ArchiveMeta { cluster: CLUSTER, index, term, revision, conf_state }, compacted)
 }
 
-/// Receives the archive, until the disk dies.
+/// Receives the snapshot until the disk fails.
 fn receive(disk: &SimDisk) -> Option<ToSender> {
     let mut staging = Staging::open(disk.folder("archive"), CLUSTER).ok()?;
     let mut archive = archive();
@@ -35,10 +35,10 @@ fn receive(disk: &SimDisk) -> Option<ToSender> {
     staging.chunk(session, &archive.chunk(0).unwrap()).ok()
 }
 
-/// What a start believes to be staged, and acknowledges to a leader, is there after the next loss of power too. (Simulator,
-/// seed 20833: the log had begun anew behind an archive whose name was lost.)
+/// A staged snapshot that startup acknowledges must survive the next power loss. In simulator seed 20833, the log was
+/// reset to a snapshot whose directory entry was then lost.
 #[test]
-fn what_is_found_staged_is_durable() {
+fn a_staged_snapshot_found_at_startup_is_durable() {
     let (mut died, mut believed) = (0, 0);
     for call in 1.. {
         let disk = SimDisk::new();
@@ -52,8 +52,8 @@ fn what_is_found_staged_is_durable() {
         let found = Staging::open(disk.folder("archive"), CLUSTER).unwrap().staged().cloned();
         disk.power_off(&mut |_| 0);
         let later = Staging::open(disk.folder("archive"), CLUSTER).unwrap().staged().cloned();
-        assert_eq!(later, found, "death in call {call}");
+        assert_eq!(later, found, "crash in call {call}");
         believed += usize::from(found.is_some());
     }
-    assert!(died >= 5 && believed >= 1, "{died} deaths, {believed} names that were not durable");
+    assert!(died >= 5 && believed >= 1, "{died} crashes, {believed} unsynced renames");
 }

@@ -1,6 +1,5 @@
-//! The victim's log lost what it had synced. It has no raft until it has the state of the leader, and it dies at every
-//! single call to its disk on the way there: while chunks are staged, while the old log is put aside, while the new one
-//! is made, while the state is put in. Whatever is left, it recovers or has recovered, with the votes that it had.
+//! Crashes a member that lost synced log data at every disk call of its recovery: staging, quarantining the old log,
+//! creating the new one and installing the state. It must always recover and keep its vote.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +23,7 @@ use super::world::{CLUSTER, Died, Machine, Outcome, SEGMENT_BYTES, Seen, VICTIM,
 
 const LOG: LogOptions = LogOptions { segment_bytes: SEGMENT_BYTES, log_id: 7, must_exist: true };
 
-/// A member without raft.
+/// A recovering member, which does not run Raft.
 pub(super) struct Ailing {
     pub(super) recovering: Recovering,
     staging: Staging<SimFolder>,
@@ -33,15 +32,15 @@ pub(super) struct Ailing {
 }
 
 impl Machine {
-    /// As `node::heal` does it.
+    /// Starts recovery in the same way as `node::heal`.
     pub(super) fn fall_ill(&mut self, state: State, all: &[MemberId], seen: &mut Seen) -> Result<(), Died> {
         let ruin = match Ruin::look(self.disk.folder("log"), LOG.log_id) {
             Ok(ruin) => ruin,
             Err(OpenError::Failed(_)) => return Err(Died),
-            Err(other) => panic!("HardState is whole: {other}"),
+            Err(other) => panic!("HardState must be intact: {other}"),
         };
-        // A later one is of the log that takes the rotten one's place.
-        assert_eq!(Some(ruin.hard_state.commit), self.rotten, "a log that HardState names is there");
+        // A later commit index would belong to the replacement log.
+        assert_eq!(Some(ruin.hard_state.commit), self.rotten, "the log that HardState names must exist");
         let staging = Staging::open(self.disk.folder("archive"), CLUSTER).map_err(|_| Died)?;
         let whole = state.unfinished().is_none();
         assert!(state.applied().1 <= ruin.hard_state.term);
@@ -60,7 +59,7 @@ impl Machine {
 }
 
 impl World {
-    /// Asks, and begins the log anew when all is here.
+    /// Sends recovery requests, and resets the log once the state is available.
     pub(super) fn recover(&mut self) -> Result<(), Died> {
         let machine = &mut self.machines[VICTIM];
         let Some(ailing) = &mut machine.ailing else { return Ok(()) };
@@ -70,7 +69,7 @@ impl World {
         match log::renew(machine.disk.folder("log"), LOG, begin.base, begin.term) {
             Ok(_) => {}
             Err(OpenError::Failed(_)) => return Err(Died),
-            Err(other) => panic!("the log begins anew: {other}"),
+            Err(other) => panic!("cannot reset the log: {other}"),
         }
         self.seen.renewed += 1;
         let all: Vec<_> = self.machines.iter().map(|machine| machine.id).collect();
@@ -82,13 +81,13 @@ impl World {
         Ok(())
     }
 
-    /// One frame each way, to a victim that takes only what it waits for.
+    /// Moves one frame each way. The victim accepts only the snapshot that it needs.
     pub(super) fn give_to_ailing(&mut self) -> Result<(), Died> {
         let Some((sender, term, from)) = &mut self.transfer else { return Ok(()) };
         let Some(ailing) = &mut self.machines[VICTIM].ailing else { return Ok(()) };
         let answer = match ailing.session {
             None => {
-                let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("it begins") };
+                let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("expected Begin") };
                 if ailing.recovering.wants(&meta) {
                     let (session, answer) = ailing.staging.begin(&meta, term, ailing.applied).map_err(|_| Died)?;
                     ailing.session = Some(session);
@@ -118,9 +117,9 @@ impl World {
 
     fn hard_state(&self) -> HardState {
         let disk = self.machines[VICTIM].disk.fork();
-        // Whatever stands aside: this is no member that wants to heal.
+        // Remove quarantined files, because their limit applies only to a real recovery.
         disk.files("log").keys().filter(|name| name.contains(".aside-")).for_each(|name| disk.lose_file("log", name));
-        Ruin::look(disk.folder("log"), LOG.log_id).expect("HardState is whole").hard_state
+        Ruin::look(disk.folder("log"), LOG.log_id).expect("HardState is intact").hard_state
     }
 }
 
@@ -128,14 +127,14 @@ fn aside(files: &BTreeMap<String, Vec<u8>>) -> BTreeMap<String, &Vec<u8>> {
     files.iter().filter_map(|(name, bytes)| Some((name.split_once(".aside-")?.0.to_owned(), bytes))).collect()
 }
 
-/// One run with a death at this call; false if the victim had caught up before.
+/// Runs once with a crash at this call. Returns false if the victim caught up first.
 fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     let mut world = World::prepared(outcome);
     world.rng = ChaCha8Rng::seed_from_u64(call);
     world.phase = call / 2;
     let victim = &mut world.machines[VICTIM];
     victim.disk.power_off(&mut |below| below - 1);
-    assert!(rot::damage(&victim.disk, &mut world.rng), "there is something to damage");
+    assert!(rot::damage(&victim.disk, &mut world.rng), "no data to damage");
     let found = victim.disk.files("log");
     let before = world.hard_state();
     world.machines[VICTIM].rotten = Some(before.commit);
@@ -143,10 +142,10 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     world.machines[VICTIM].disk.plan(first + call, Fault::Crash);
     let boots = world.machines[VICTIM].boots + 1;
     world.start(VICTIM);
-    world.rounds_until("the first life", |world| world.machines[VICTIM].boots > boots + 1 || world.caught_up());
+    world.rounds_until("the first boot", |world| world.machines[VICTIM].boots > boots + 1 || world.caught_up());
     let died = world.seen.fell_ill > 1 || !world.caught_up();
     if died && call.is_multiple_of(3) {
-        // What a start does again dies too.
+        // Crash again during startup recovery.
         let now = world.machines[VICTIM].disk.calls();
         world.machines[VICTIM].disk.plan(now + 1 + call % 7, Fault::Crash);
     }
@@ -154,7 +153,7 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     let leader = world.leader().unwrap();
     assert!(world.dump(leader) == world.dump(VICTIM), "call {call}, {outcome:?}: the states differ");
     let running = world.machines[VICTIM].running.as_ref().unwrap();
-    assert!(running.log.reader().first_index() > LogIndex(60), "call {call}: the log begins behind the archive");
+    assert!(running.log.reader().first_index() > LogIndex(60), "call {call}: the log must start after the snapshot");
     let now = world.hard_state();
     let kept = now.term > before.term || (now.term, now.vote) == (before.term, before.vote);
     assert!(before.term > Term(0) && kept, "call {call}, {outcome:?}: {before:?} became {now:?}");
@@ -172,13 +171,13 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
 }
 
 #[test]
-fn a_member_that_recovers_may_die_anywhere() {
+fn recovery_survives_a_crash_at_any_disk_call() {
     let (mut runs, mut total) = (0, Seen::default());
     for outcome in [Outcome::Killed, Outcome::AllLost, Outcome::SomeLost] {
         let mut quiet = 0;
         for call in 1.. {
             runs += 1;
-            // The last calls of a run are the ordinary ones of a member that runs.
+            // The last calls of a run belong to normal operation.
             quiet = if dies_at(call, outcome, &mut total) { 0 } else { quiet + 1 };
             if quiet == 2 {
                 break;
@@ -186,18 +185,18 @@ fn a_member_that_recovers_may_die_anywhere() {
         }
     }
     let Seen { archives, fell_ill, renewed, redone, .. } = total;
-    println!("{runs} runs: {archives} archives, {fell_ill} recoveries begun, {renewed} logs renewed, {redone} put in");
-    assert!(runs > 60 && fell_ill > runs && redone >= runs, "the interesting cases were met");
+    println!("{runs} runs: {archives} snapshots, {fell_ill} recoveries, {renewed} logs reset, {redone} installed");
+    assert!(runs > 60 && fell_ill > runs && redone >= runs, "too few cases were covered");
 }
 
 #[test]
-fn a_disk_that_rots_again_and_again_is_given_up() {
+fn repeated_corruption_stops_self_repair() {
     let mut world = World::prepared(Outcome::Killed);
     for round in 0.. {
         let victim = &mut world.machines[VICTIM];
         victim.running = None;
         victim.disk.kill();
-        assert!(rot::damage(&victim.disk, &mut world.rng), "there is something to damage");
+        assert!(rot::damage(&victim.disk, &mut world.rng), "no data to damage");
         let commit = world.hard_state().commit;
         world.machines[VICTIM].rotten = Some(commit);
         if round == log::MAX_ASIDE {
@@ -205,7 +204,7 @@ fn a_disk_that_rots_again_and_again_is_given_up() {
         }
         world.start(VICTIM);
         world.rounds_until("catching up", World::caught_up);
-        // More than one record under the mark.
+        // Write several records below the watermark.
         for _ in 0..8 {
             world.put(300);
             (0..8).for_each(|_| world.round());
@@ -213,7 +212,7 @@ fn a_disk_that_rots_again_and_again_is_given_up() {
     }
     let look = Ruin::look(world.machines[VICTIM].disk.folder("log"), LOG.log_id);
     assert!(matches!(look, Err(OpenError::TooManyAside(log::MAX_ASIDE))), "{look:?}");
-    // Until a person removes what stands aside.
+    // Repair resumes once the quarantined files are removed.
     let disk = &world.machines[VICTIM].disk;
     for name in disk.files("log").keys().filter(|name| name.contains(".aside-")) {
         disk.lose_file("log", name);

@@ -1,4 +1,4 @@
-//! Three members, one of which may die in any call to its disk; driven by hand, from one thread.
+//! Three members driven from one thread. One of them can crash in any disk call.
 
 use std::collections::VecDeque;
 
@@ -28,7 +28,7 @@ use super::recovering::Ailing;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc0);
 pub(super) const VICTIM: usize = 2;
-/// Small, so that a few entries fill several.
+/// Small, so that a few entries fill several segments.
 pub(super) const SEGMENT_BYTES: u64 = 128 << 10;
 
 /// The process died in a disk call.
@@ -60,12 +60,12 @@ pub(super) struct Machine {
     pub(super) boots: u64,
     pub(super) initialised: bool,
     pub(super) running: Option<Running>,
-    /// Synced data of its log was destroyed, when its HardState had this commit index: it may find that out.
+    /// The commit index in HardState when synced log data was destroyed. If set, the member may report corruption.
     pub(super) rotten: Option<LogIndex>,
     pub(super) ailing: Option<Ailing>,
 }
 
-/// What a death leaves of what was not synced.
+/// How much unsynced data survives a crash.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outcome {
     Killed,
@@ -73,7 +73,7 @@ pub(super) enum Outcome {
     SomeLost,
 }
 
-/// What happened in a run.
+/// Event counts of a run.
 #[derive(Default)]
 pub(super) struct Seen {
     pub(super) archives: u32,
@@ -89,7 +89,7 @@ pub(super) struct World {
     pub(super) machines: Vec<Machine>,
     pub(super) network: Vec<Message>,
     pub(super) now_ms: u64,
-    /// From the leader to the victim: what it sends, and in which term.
+    /// The leader's transfer to the victim, with its term and sender.
     pub(super) transfer: Option<(Sender, Term, MemberId)>,
     pub(super) offered: Option<Sender>,
     pub(super) written: u64,
@@ -113,7 +113,7 @@ impl Machine {
             Ok(opened) => opened,
             Err(OpenError::Failed(_)) => return Err(Died),
             Err(OpenError::Rotten(_)) if self.rotten.is_some() => return self.fall_ill(state, all, seen),
-            Err(other) => panic!("the log is refused: {other}"),
+            Err(other) => panic!("cannot open the log: {other}"),
         };
         let mut staging = Staging::open(self.disk.folder("archive"), CLUSTER).map_err(|_| Died)?;
         if node::install_due(&recovered, &facts(&state), staging.staged()) {
@@ -133,7 +133,7 @@ impl Machine {
         }
         self.initialised = true;
         let reader = log.reader();
-        let start = node::fit(&recovered, |index| reader.term(index), facts(&state)).expect("log and state fit");
+        let start = node::fit(&recovered, |index| reader.term(index), facts(&state)).expect("log and state match");
         let config = DriverConfig {
             member: self.id,
             boot: self.boots,
@@ -144,7 +144,7 @@ impl Machine {
             elections: Elections { early: false, pre_vote: true },
             seed: self.id.0 * 100 + self.boots,
         };
-        let driver = Driver::new(config, &start, log.reader()).expect("raft starts from what was on disk");
+        let driver = Driver::new(config, &start, log.reader()).expect("Raft starts from the stored state");
         self.running = Some(Running {
             driver,
             log,
@@ -253,8 +253,8 @@ impl World {
         }
     }
 
-    /// The process dies, or the power goes: then what was not synced is lost in part. What the engine did not flush may
-    /// be gone both times.
+    /// Simulates a process crash or a power loss. Both may lose unflushed engine data; a power loss also loses unsynced
+    /// writes.
     pub(super) fn crash(&mut self, place: usize) {
         let Self { machines, rng, .. } = self;
         let machine = &mut machines[place];
@@ -262,7 +262,7 @@ impl World {
         machine.ailing = None;
         machine.engine = machine.engine.crash(rng);
         match self.outcome {
-            // What it wrote is there, and not durable.
+            // Its writes remain visible but are not durable.
             Outcome::Killed => machine.disk.kill(),
             Outcome::AllLost => machine.disk.power_off(&mut |_| 0),
             Outcome::SomeLost => machine.disk.power_off(&mut |below| rng.random_range(0..below)),
@@ -295,7 +295,7 @@ impl World {
         running.inputs.push(Input::Propose(vec![Proposal { ticket: Ticket(0), data }]));
     }
 
-    /// Everybody does a little; 10 ms go by.
+    /// Steps every member and advances time by 10 ms.
     pub(super) fn round(&mut self) {
         self.now_ms += TICK_MS;
         for message in std::mem::take(&mut self.network) {
@@ -327,7 +327,7 @@ impl World {
         running.inputs.push(Input::Tick);
         let mut effects = running.raft(self.now_ms);
         let mut send = std::mem::take(&mut effects.send);
-        // A slow disk: what must wait for its log thread would be seen to overtake it.
+        // A slow disk exposes work that fails to wait for the log thread.
         if (self.now_ms / TICK_MS + self.phase).is_multiple_of(4) {
             running.log(&mut send)?;
         }
@@ -355,7 +355,7 @@ impl World {
         }
         for message in send {
             if message.kind == MessageKind::Snapshot {
-                let mut sender = self.offered.take().expect("raft sends what was offered");
+                let mut sender = self.offered.take().expect("Raft sends the offered snapshot");
                 sender.begin(message.term);
                 self.transfer = Some((sender, message.term, message.from));
             } else {
@@ -365,7 +365,7 @@ impl World {
         Ok(())
     }
 
-    /// The connection that carries the archive moves one frame each way. It is a new one whenever the victim started.
+    /// Moves one frame each way on the snapshot connection, which is recreated when the victim restarts.
     pub(super) fn exchange(&mut self) -> Result<(), Died> {
         let Some((sender, term, from)) = &mut self.transfer else { return Ok(()) };
         if self.machines[VICTIM].ailing.is_some() {
@@ -375,7 +375,7 @@ impl World {
         let mut staged = None;
         let answer = match victim.session {
             None => {
-                let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("it begins") };
+                let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("expected Begin") };
                 let applied = victim.state.applied().0;
                 let (session, answer) = victim.staging.begin(&meta, term, applied).map_err(|_| Died)?;
                 self.seen.resumed += u32::from(matches!(answer, ToSender::Have(chunks) if chunks > 0));
@@ -416,7 +416,7 @@ impl World {
             if done(self) {
                 return;
             }
-            // Writes go on.
+            // Keep writing.
             if round.is_multiple_of(20) {
                 self.put(300);
             }
@@ -435,7 +435,7 @@ impl World {
         self.machines[place].running.as_ref().map_or(LogIndex(0), |running| running.state.applied().0)
     }
 
-    /// A victim that stopped early, and two others that cut the log behind it.
+    /// Creates a stopped victim and two members that have truncated their logs past it.
     pub(super) fn prepared(outcome: Outcome) -> Self {
         let mut world = Self::new(outcome);
         (0..3).for_each(|place| world.start(place));
@@ -459,7 +459,7 @@ impl World {
             engine.flush();
             let cut = cut.max(node::give_back(&engine, 5, &mut dropped));
             running.log.cut_below(cut).ok().unwrap();
-            assert!(running.log.reader().first_index() > LogIndex(60), "the log is cut");
+            assert!(running.log.reader().first_index() > LogIndex(60), "the log must be truncated");
         }
         world
     }

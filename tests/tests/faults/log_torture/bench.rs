@@ -1,4 +1,4 @@
-//! One member's log on a simulated disk, next to a model of what it has to hold.
+//! One member's log on a simulated disk, with a model of its required contents.
 
 use bytes::Bytes;
 use conclave_server::{
@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 
 pub(crate) type Store = LogStore<SimFolder>;
 
-/// The log as its user knows it.
+/// The expected contents of the log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
     pub(crate) hard_state: HardState,
@@ -32,7 +32,7 @@ impl Model {
         &self.entries[usize::try_from(index - self.base.0 - 1).unwrap()]
     }
 
-    /// What the log holds after the first `count` entries of the batch.
+    /// Returns the model after the first `count` entries of the batch.
     pub(crate) fn with(&self, entries: &[LogEntry], count: usize) -> Self {
         let mut model = self.clone();
         if let Some(first) = entries[..count].first() {
@@ -66,12 +66,12 @@ pub(crate) struct Bench {
     pub(crate) options: LogOptions,
     pub(crate) store: Option<Store>,
     pub(crate) model: Model,
-    /// What a batch said must be known to be committed whatever happens.
+    /// The commit index that a batch required to survive any crash.
     pub(crate) kept: LogIndex,
-    /// Runs out with the segment size; entries are kept below.
+    /// Maximum entry size, derived from the segment size.
     pub(crate) max_entry: usize,
     pub(crate) epoch: u64,
-    /// What a crash took away; sent again, so that stale bytes get every chance to fit.
+    /// The batch lost in a crash. It is resent, so that stale bytes are as likely as possible to line up.
     pub(crate) lost: Option<LogBatch>,
     pub(crate) tally: Tally,
 }
@@ -148,7 +148,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Everything that may be found after `op` was interrupted, the HardState that may be, and the log that raft had.
+    /// Returns the possible logs and HardState after `op` was interrupted, and the log that Raft had in memory.
     pub(crate) fn possible(&self, op: &Op) -> (Vec<Model>, HardState, Model) {
         let mut models = vec![self.model.clone()];
         let mut hard_state = self.model.hard_state;
@@ -168,7 +168,7 @@ impl Bench {
         (models, hard_state, raft)
     }
 
-    /// Opens what is on the disk and compares it with what may be there; goes on with what was found.
+    /// Opens the log, checks it against the possible states, and continues from the one found.
     pub(crate) fn recover(&mut self, models: &[Model], hard_state: &HardState, raft: &Model) {
         let options = LogOptions { must_exist: true, ..self.options };
         let (store, found) = match Store::open(self.disk.folder("log"), options) {
@@ -212,7 +212,7 @@ impl Bench {
         assert!(found.hard_state.commit <= attempted.commit.max(promised.commit), "commit was never that high");
     }
 
-    /// Runs a script to its end, with the fault at the given call if it is reached.
+    /// Crashes during `op`, optionally with a power loss, and checks the recovery.
     pub(crate) fn crash_and_recover(&mut self, op: &Op, pick: &mut dyn FnMut(usize) -> usize, power: bool) {
         self.store = None;
         let (models, hard_state, raft) = self.possible(op);
@@ -248,7 +248,7 @@ impl Bench {
         }
     }
 
-    /// The batch that was lost, or the part of it that is not there, cut where its first record may have ended.
+    /// Returns the missing part of the lost batch, truncated where its first record may have ended.
     pub(crate) fn again(&self, mut lost: LogBatch, rng: &mut ChaCha8Rng) -> Option<Op> {
         let now = self.model.hard_state;
         lost.entries.retain(|entry| entry.index.0 > self.model.last() || entry.index.0 > now.commit.0);
@@ -306,7 +306,7 @@ impl Bench {
 }
 
 impl Bench {
-    /// Another outcome of the same crash: same member, its own disk.
+    /// Copies the member and its disk, to try another outcome of the same crash.
     pub(crate) fn fork(&self) -> Self {
         let (disk, model) = (self.disk.fork(), self.model.clone());
         Self { disk, options: self.options, store: None, model, lost: self.lost.clone(), ..*self }

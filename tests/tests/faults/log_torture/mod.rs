@@ -1,5 +1,5 @@
-//! The raft log against every crash: what was reported as persisted is there, nothing else is, term and vote never go
-//! back, and a disk that broke its word is found out.
+//! Crash tests for the Raft log. Persisted entries survive, no others appear, term and vote never regress, and loss of
+//! synced data is detected.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,7 +20,7 @@ use conclave_tests::sim::disk::{Counts, Fault, SimDisk};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// Scripts of one seed; `CONCLAVE_SEEDS=first..last` chooses others than the default.
+/// Returns the seeds to run. `CONCLAVE_SEEDS=first..last` overrides the default.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("CONCLAVE_SEEDS") else { return 0..default };
     let (first, last) = text.split_once("..").expect("first..last");
@@ -28,7 +28,7 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn random_scripts_with_crashes() {
+fn the_log_matches_the_model_across_random_crashes() {
     let mut sum = Counts::default();
     let mut tally = Tally::default();
     for seed in seeds(2_000) {
@@ -52,10 +52,10 @@ fn random_scripts_with_crashes() {
     let all = [sum.power_losses, sum.lossy, sum.torn, sum.names_lost, sum.kills];
     let mine =
         [tally.kept, tally.overwrites, tally.torn_cuts, tally.partial, tally.cuts, tally.resets, tally.crashes_in_open];
-    assert!(all.iter().chain(&mine).all(|count| *count > 0), "a run that met none of something proves nothing");
+    assert!(all.iter().chain(&mine).all(|count| *count > 0), "some case was never covered");
 }
 
-/// The seed that runs, printed when it fails.
+/// The current seed, printed on failure.
 static SEED: AtomicU64 = AtomicU64::new(0);
 
 fn random_script(seed: u64) -> (Counts, Tally) {
@@ -86,7 +86,7 @@ fn random_script(seed: u64) -> (Counts, Tally) {
     (bench.disk.counts(), bench.tally)
 }
 
-/// A restart at an arbitrary moment, without or with loss of power. Nothing was under way, so nothing may be missing.
+/// Restarts, with or without a power loss. No operation is in flight, so nothing may be lost.
 fn reopen(bench: &mut Bench, op: &Op, rng: &mut ChaCha8Rng) -> bool {
     let power = rng.random_bool(0.5);
     bench.crash_and_recover(op, &mut |n| rng.random_range(0..n), power);
@@ -94,7 +94,7 @@ fn reopen(bench: &mut Bench, op: &Op, rng: &mut ChaCha8Rng) -> bool {
     true
 }
 
-/// Comes back, possibly crashing again while it does: opening writes too.
+/// Recovers, possibly crashing again, because opening the log also writes.
 fn recover_through_crashes(bench: &mut Bench, op: &Op, rng: &mut ChaCha8Rng) {
     bench.store = None;
     while rng.random_bool(0.3) {
@@ -110,14 +110,14 @@ fn recover_through_crashes(bench: &mut Bench, op: &Op, rng: &mut ChaCha8Rng) {
                 drop(store);
             }
             Err(OpenError::Failed(_)) => bench.tally.crashes_in_open += 1,
-            Err(error) => panic!("a crash is not rot: {error}"),
+            Err(error) => panic!("a crash was reported as corruption: {error}"),
         }
     }
     let power = rng.random_bool(0.7);
     bench.crash_and_recover(op, &mut |n| rng.random_range(0..n), power);
 }
 
-/// A script that only its seed decides, run until a call fails. Returns the operation that did.
+/// Runs a seeded script until a call fails, and returns the failed operation.
 fn run_until_fault(bench: &mut Bench, seed: u64, ops: u64) -> Option<Op> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     for ready in 0..ops {
@@ -130,7 +130,7 @@ fn run_until_fault(bench: &mut Bench, seed: u64, ops: u64) -> Option<Op> {
 }
 
 #[test]
-fn crash_at_every_call() {
+fn the_log_survives_a_crash_at_every_call() {
     let mut points = 0;
     for seed in 1..=12 {
         let mut dry = Bench::new(16 * 1024);
@@ -153,9 +153,9 @@ fn crash_at_every_call() {
     assert!(points >= 5_000, "the scripts shrank");
 }
 
-/// A first start that is cut short anywhere leaves something that the next start finishes.
+/// The next start completes an interrupted first start.
 #[test]
-fn crash_at_every_call_of_the_first_start() {
+fn the_first_start_survives_a_crash_at_every_call() {
     let options = LogOptions { segment_bytes: 16 * 1024, log_id: 99, must_exist: false };
     let disk = SimDisk::new();
     let (_, first) = Store::open(disk.folder("log"), options).unwrap();
@@ -197,7 +197,7 @@ fn small_batch(ready: u64, first: u64, count: u64) -> LogBatch {
     }
 }
 
-/// Walks all vectors of choices below given limits, which show while they are made.
+/// Enumerates all sequences of choices, discovering each choice's limit as it is made.
 #[derive(Default)]
 struct AllChoices {
     made: Vec<(usize, usize)>,
@@ -213,7 +213,7 @@ impl AllChoices {
         self.made[self.next - 1].0
     }
 
-    /// Goes on to the next vector; false after the last.
+    /// Advances to the next sequence. Returns false after the last.
     fn advance(&mut self) -> bool {
         self.next = 0;
         while let Some((choice, n)) = self.made.pop() {
@@ -227,12 +227,12 @@ impl AllChoices {
 }
 
 #[test]
-fn every_subset_of_torn_sectors() {
+fn the_log_survives_every_subset_of_torn_sectors() {
     let (mut positions, mut subsets) = (0, 0);
     let mut rng = ChaCha8Rng::seed_from_u64(5);
     let mut bench = Bench::new(16 * 1024);
     while positions < 500 {
-        // Move on by a random amount, so that records begin anywhere in a sector, then die in the sync of a batch.
+        // Advance by a random amount, so that records start anywhere in a sector, then crash in a batch's sync.
         bench.store.as_mut().unwrap().cut_below(LogIndex(bench.model.last().max(1))).unwrap();
         let first = bench.store.as_ref().unwrap().reader().first_index().0;
         bench.model.cut(first.max(bench.model.base.0 + 1));
@@ -265,10 +265,10 @@ fn every_subset_of_torn_sectors() {
     assert!(subsets >= 8 * positions, "each position has three sectors or more");
 }
 
-/// A valid record that survived behind a torn one must stay dead: when the torn one is written again byte for byte, and
-/// when something else is written that ends exactly where the survivor begins.
+/// A valid record after a torn one must stay discarded, even if the torn one is rewritten identically, or other data
+/// ends exactly where the valid record starts.
 #[test]
-fn torn_tail_stays_dead() {
+fn a_discarded_tail_never_reappears() {
     let entry = |index: u64, len: usize| {
         let (term, kind) = (Term(1), EntryKind::Normal);
         let data = Bytes::from(vec![u8::try_from(index).unwrap(); len]);
@@ -277,13 +277,13 @@ fn torn_tail_stays_dead() {
     let batch = |entries: Vec<LogEntry>| LogBatch { ready: 1, entries, ..LogBatch::default() };
     let mut bench = Bench::new(256 * 1024);
     bench.run(&Op::Persist(small_batch(1, 1, 1))).unwrap();
-    // Two records, one sync: 64 KiB close a record.
+    // Two records in one sync, because a record ends at 64 KiB.
     let torn = batch((2..=11).map(|index| entry(index, 13_000)).collect());
     let op = Op::Persist(torn.clone());
     bench.disk.plan(bench.disk.calls() + 3, Fault::Crash);
     bench.run(&op).unwrap_err();
     let sectors = bench.disk.unsynced_sectors();
-    // An opening leaves a record of 52 bytes, so what follows has to be that much shorter to meet the survivor.
+    // Opening writes a 52-byte record, so the next batch must be that much shorter to line up.
     let same = batch(torn.entries[..5].to_vec());
     let mut shorter = same.clone();
     shorter.entries[0].data.truncate(13_000 - 52);
@@ -299,13 +299,13 @@ fn torn_tail_stays_dead() {
             cut += 1;
             one.run(&Op::Persist(again.clone())).unwrap();
             one.crash_and_recover(&Op::Reopen, &mut |_| 0, true);
-            assert_eq!(one.model.last(), 6, "what was torn came back from the dead");
+            assert_eq!(one.model.last(), 6, "discarded entries reappeared");
         }
     }
     assert!(cut > 200, "most sectors belong to the first record: {cut} of {sectors}");
 }
 
-/// Three segments of records, all named by marks.
+/// Creates three segments of records, all covered by sync watermarks.
 fn marked_log() -> Bench {
     let mut bench = Bench::new(16 * 1024);
     for ready in 0..20 {
@@ -317,7 +317,7 @@ fn marked_log() -> Bench {
 }
 
 #[test]
-fn a_flipped_bit_is_found_and_nothing_is_cut() {
+fn a_bit_flip_is_detected_and_nothing_is_truncated() {
     let bench = marked_log();
     let mut rng = ChaCha8Rng::seed_from_u64(8);
     let (mut rotten, mut unharmed, mut lost) = (0, 0, 0);
@@ -331,7 +331,7 @@ fn a_flipped_bit_is_found_and_nothing_is_cut() {
             match Store::open(one.disk.folder("log"), bench.options) {
                 Ok((store, found)) => {
                     let all = store.reader().read(found.first, found.last.next(), u64::MAX).unwrap();
-                    assert_eq!(all, bench.model.entries, "{name} {place}: synced entries were cut");
+                    assert_eq!(all, bench.model.entries, "{name} {place}: synced entries were truncated");
                     assert_eq!(found.hard_state.term, bench.model.hard_state.term);
                     unharmed += 1;
                 }
@@ -344,13 +344,13 @@ fn a_flipped_bit_is_found_and_nothing_is_cut() {
             lost += 1;
         }
     }
-    println!("{lost} flips: {rotten} refused, {unharmed} without harm");
-    // Every byte of the 100 entries is under a mark.
+    println!("{lost} flips: {rotten} rejected, {unharmed} harmless");
+    // Every byte of the 100 entries is below a watermark.
     assert!(rotten > 100 * 100, "{rotten} flips were found");
 }
 
 #[test]
-fn a_flip_above_the_mark_is_cut_as_torn() {
+fn a_flip_above_the_watermark_is_truncated_as_a_torn_write() {
     let mut bench = marked_log();
     let (store, _) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
     bench.store = Some(store);
@@ -368,11 +368,11 @@ fn a_flip_above_the_mark_is_cut_as_torn() {
         assert!(found.torn.is_some());
         return;
     }
-    panic!("the batch is in some file");
+    panic!("the batch is in no file");
 }
 
 #[test]
-fn damaged_hard_state() {
+fn hard_state_is_repaired_unless_both_slots_are_damaged() {
     let bench = marked_log();
     for slots in [&[20][..], &[4096 + 20], &[20, 4096 + 20]] {
         let one = bench.fork();
@@ -397,7 +397,7 @@ fn damaged_hard_state() {
 }
 
 #[test]
-fn a_lost_file_is_found() {
+fn a_missing_file_is_detected() {
     let bench = marked_log();
     let must_exist = LogOptions { must_exist: true, ..bench.options };
     let files = bench.disk.files("log");
@@ -411,20 +411,20 @@ fn a_lost_file_is_found() {
             Err(error) => panic!("{name}: {error}"),
             Ok(_) => {}
         }
-        // Without being told that there was a log, it still sees that records have no HardState.
+        // Even without `must_exist`, records without a HardState are an error.
         if name == "hard-state" {
             let error = Store::open(one.disk.folder("log"), bench.options).err();
             assert!(matches!(error, Some(OpenError::HardStateLost { .. })));
         }
     }
-    assert!(found >= 4, "three segments and the HardState are missed, {found} were");
+    assert!(found >= 4, "expected to detect three segments and the HardState, got {found}");
     let other = LogOptions { log_id: 1, ..bench.options };
     bench.disk.power_off(&mut |_| 0);
     assert!(matches!(Store::open(bench.disk.folder("log"), other), Err(OpenError::Foreign { .. })));
 }
 
-/// An error at any call is the end of this process's log: it reports the failure, promises nothing and refuses to go
-/// on; the next start finds what was promised.
+/// After an I/O error, the log reports the failure and rejects further use. The next start finds everything that was
+/// acknowledged.
 #[test]
 fn failed_sync_is_final() {
     let mut dry = Bench::new(16 * 1024);
@@ -437,10 +437,10 @@ fn failed_sync_is_final() {
         let op = run_until_fault(&mut bench, 4, 100).expect("every failed call is reported");
         let mut store = bench.store.take().unwrap();
         let batch = LogBatch { hard_state: Some(bench.model.hard_state), ..LogBatch::default() };
-        // A panic is slow to report, so one call in a hundred stands for the others.
+        // Panics are slow to report, so check only one call in a hundred.
         if refused % 100 == 0 {
             let again = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| store.persist(&batch).is_ok()));
-            assert!(again.is_err(), "a failed log goes on");
+            assert!(again.is_err(), "a failed log accepted another batch");
         }
         refused += 1;
         drop(store);
@@ -450,10 +450,10 @@ fn failed_sync_is_final() {
     assert!(refused > 100, "{refused}");
 }
 
-/// A failed sync leaves its pages readable and clean: what the next life reads there it must write again, or a later
-/// power loss takes records from the middle of what was promised. Found by seed 17 of the simulator.
+/// A failed sync leaves its pages readable and marked clean. The next start must rewrite them, or a later power loss
+/// removes records from the middle of the log (simulator seed 17).
 #[test]
-fn what_a_failed_sync_left_readable_is_made_durable() {
+fn data_left_readable_by_a_failed_sync_is_made_durable() {
     let mut read_on = 0;
     for call in 1..=12 {
         let mut bench = Bench::new(16 * 1024);
@@ -466,21 +466,21 @@ fn what_a_failed_sync_left_readable_is_made_durable() {
         drop(store);
         bench.disk.kill();
         let (mut store, found) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
-        assert!(found.last.0 >= last, "what was promised is there");
+        assert!(found.last.0 >= last, "acknowledged entries were lost");
         read_on += usize::from(found.last.0 > last);
         let next = found.last.0 + 1;
         let _ = store.persist(&small_batch(1, next, 3)).unwrap();
         drop(store);
         bench.disk.power_off(&mut |_| 0);
         let (_, found) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
-        assert!(found.last.0 >= next + 2, "the log ends at {}, {} was promised", found.last, next + 2);
+        assert!(found.last.0 >= next + 2, "the log ends at {}, but {} was acknowledged", found.last, next + 2);
     }
-    assert!(read_on > 0, "in no case was something readable that was not durable");
+    assert!(read_on > 0, "no case left readable data that was not durable");
 }
 
-/// Whoever was let in before a crash is known after it, under the incarnation it had.
+/// A peer admitted before a crash is still known afterwards, with the same incarnation.
 #[test]
-fn crash_at_every_call_of_the_known_peers() {
+fn known_peers_survive_a_crash_at_every_call() {
     let open = |disk: &SimDisk| KnownPeers::open(disk.folder("data")).unwrap();
     let dry = SimDisk::new();
     open(&dry).remember(MemberId(1), 11).unwrap();
@@ -502,7 +502,7 @@ fn crash_at_every_call_of_the_known_peers() {
             disk.power_off(&mut |n| rng.random_range(0..n));
             let mut after = open(&disk);
             if call > first {
-                assert_eq!(after.get(MemberId(1)), Some(11), "call {call}: one that was let in is forgotten");
+                assert_eq!(after.get(MemberId(1)), Some(11), "call {call}: an admitted peer was forgotten");
             }
             assert!(after.get(MemberId(1)).is_none_or(|known| known == 11));
             assert!(after.get(MemberId(2)).is_none_or(|known| known == 22));
@@ -515,7 +515,7 @@ fn crash_at_every_call_of_the_known_peers() {
 }
 
 #[test]
-fn crash_at_every_call_of_the_identity() {
+fn the_identity_survives_a_crash_at_every_call() {
     let fresh = Identity::new(ClusterId(1), MemberId(2), 3);
     let ready = Identity { initialised: true, ..fresh.clone() };
     let write = |disk: &SimDisk, identity| write_identity(&disk.folder("data"), identity);
@@ -535,7 +535,7 @@ fn crash_at_every_call_of_the_identity() {
             disk.plan(disk.calls() + call, Fault::Crash);
             write(&disk, &ready).unwrap_err();
             disk.power_off(&mut |n| rng.random_range(0..n));
-            let found = read(&disk).expect("an identity that was there stays");
+            let found = read(&disk).expect("an existing identity must survive");
             assert!(found == fresh || found == ready);
         }
     }

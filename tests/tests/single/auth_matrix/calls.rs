@@ -1,7 +1,7 @@
-//! The rows: what is called, what etcd's rules ask for it, and what it answers to whom may.
+//! The matrix rows: each call, the permissions that etcd requires for it, and its result when permitted.
 //!
-//! Calls that would change users answer with a refusal of their own, so that the table stays as the model has it; what a
-//! permitted call moves in the key space is put back.
+//! Calls that would change users are made to fail for another reason, so that users still match the model. Changes to
+//! keys are undone.
 
 use bytes::Bytes;
 use conclave_proto::{
@@ -36,9 +36,9 @@ pub(crate) struct Call {
     pub(crate) method: Method,
     pub(crate) message: Bytes,
     pub(crate) asked: Asked,
-    /// The refusal, for other reasons, that who may call it is given.
+    /// The unrelated error that a permitted caller gets.
     pub(crate) then: Option<String>,
-    /// What root does after it was permitted.
+    /// Cleanup calls that root makes after a permitted call.
     pub(crate) after: Vec<(Method, Bytes)>,
 }
 
@@ -51,7 +51,7 @@ impl Call {
         Self::new(name, method, message, Asked::Keys(keys))
     }
 
-    /// A method with one row is its name.
+    /// Creates a method's only row, named after the method.
     fn keys_of(method: Method, message: &impl Message, keys: Vec<Need>) -> Self {
         Self::keys(format!("{method:?}"), method, message, keys)
     }
@@ -67,7 +67,7 @@ fn need(access: Access, key: &[u8], range_end: &[u8]) -> Need {
     (access, key.to_vec(), range_end.to_vec())
 }
 
-/// Single keys and ranges, so that each edge of each grant is met from both sides.
+/// Keys and ranges that cover both sides of every grant boundary.
 const POINTS: &[&[u8]] = &[b"a", b"b", b"c", b"d", b"e", b"k", b"l", LEASED_KEY, b"z"];
 const RANGES: &[(&[u8], &[u8])] = &[
     (b"a", b"b"),
@@ -87,7 +87,7 @@ const RANGES: &[(&[u8], &[u8])] = &[
     (b"c", b"a"),
 ];
 
-/// One operation and what it needs.
+/// One operation and its required permissions.
 struct Op {
     name: String,
     request: Request,
@@ -99,7 +99,7 @@ fn put(key: &[u8], lease: i64, prev_kv: bool) -> pb::PutRequest {
     pb::PutRequest { key: Bytes::copy_from_slice(key), value: "v".into(), lease, prev_kv, ..Default::default() }
 }
 
-/// Somebody who leads, to be looked at.
+/// Returns a put that creates an election leader to observe.
 pub(crate) fn put_leader() -> Bytes {
     put(b"m/1", 0, false).encode_to_vec().into()
 }
@@ -126,7 +126,7 @@ fn ranges(key: &[u8], range_end: &[u8]) -> [Op; 3] {
             after: after.clone(),
         },
         Op {
-            name: name("delete and tell"),
+            name: name("delete with prev_kv"),
             request: Request::RequestDeleteRange(delete(true)),
             keys: vec![write, read],
             after,
@@ -145,7 +145,7 @@ fn puts(key: &[u8]) -> Vec<Op> {
             keys.push(need(Read, key, b""));
         }
         let back = if key == LEASED_KEY { put_on_lease(key) } else { put(key, 0, false).encode_to_vec().into() };
-        let name = format!("put {} on {lease}, tell {prev_kv}", key.escape_ascii());
+        let name = format!("put {} on {lease}, prev_kv {prev_kv}", key.escape_ascii());
         ops.push(Op {
             name,
             request: Request::RequestPut(put(key, lease, prev_kv)),
@@ -156,7 +156,7 @@ fn puts(key: &[u8]) -> Vec<Op> {
     ops
 }
 
-/// In each branch, and in transactions within transactions.
+/// Wraps the operation in each branch, and in nested transactions.
 fn in_txns(op: &Op) -> Vec<Call> {
     let wrap = |request: Request, taken: bool| {
         let ops = vec![pb::RequestOp { request: Some(request) }];
@@ -173,7 +173,7 @@ fn in_txns(op: &Op) -> Vec<Call> {
         let name = format!("txn {branches:?} {}", op.name);
         let mut call = Call::keys(name, Method::Txn, &txn, op.keys.clone());
         call.after.clone_from(&op.after);
-        // A lease that is not there is missed where the operation would be carried out.
+        // A missing lease is an error only in the branch that runs.
         let lease = matches!(&op.request, Request::RequestPut(put) if put.lease == NO_LEASE);
         if lease && branches.iter().all(|taken| *taken) {
             call.then = Some("etcdserver: requested lease not found".into());
@@ -199,7 +199,7 @@ fn compares(key: &[u8], range_end: &[u8]) -> Vec<Call> {
     calls
 }
 
-/// An operation by the call of its own.
+/// Returns the operation as standalone calls.
 fn alone(op: &Op) -> Vec<Call> {
     let call = |what: &str, method, message: &dyn Fn() -> Vec<u8>| Call {
         name: format!("{what}{}", op.name),
@@ -217,7 +217,7 @@ fn alone(op: &Op) -> Vec<Call> {
                 call("serializable ", Method::Range, &|| serializable.encode_to_vec()),
                 call("stream ", Method::RangeStream, &|| range.encode_to_vec()),
             ];
-            // To watch an empty range is refused for itself.
+            // Watching an empty range fails regardless of permissions.
             if range.range_end.len() < 2 && range.range_end.first() == Some(&0)
                 || range.range_end.is_empty()
                 || range.key < range.range_end
@@ -273,7 +273,7 @@ fn leases() -> Vec<Call> {
     ]
 }
 
-/// Without the beginning that all texts of etcd have.
+/// Sets the expected error, given without the `etcdserver: ` prefix.
 fn then(call: Call, text: &str) -> Call {
     Call { then: Some(format!("etcdserver: {text}")), ..call }
 }
@@ -397,7 +397,7 @@ fn cluster() -> Vec<Call> {
     ]
 }
 
-/// Places in lines: keys below a name, which are read, written and hung on a lease.
+/// Returns lock and election calls, which read and write leased keys under a name.
 fn lines() -> Vec<Call> {
     let (name, key) = (Bytes::from_static(b"l"), Bytes::from(format!("l/{LEASE:x}")));
     let see = need(Read, b"l/", b"l0");
@@ -424,7 +424,7 @@ fn lines() -> Vec<Call> {
     ]
 }
 
-/// The same by Conclave's own service: a session may have several places.
+/// Returns the same for Conclave's own service, where a session can hold several waiter keys.
 fn places() -> Vec<Call> {
     let key = Bytes::from(format!("l/{LEASE:x}/1"));
     let (see, write) = (need(Read, b"l/", b"l0"), need(Write, &key, b""));
@@ -440,7 +440,7 @@ fn places() -> Vec<Call> {
     ]
 }
 
-/// What etcd's requests cannot say of keys.
+/// Returns key operations that etcd's API lacks.
 fn beyond() -> Vec<Call> {
     let put = PutNumberedRequest { prefix: "c".into(), value: "v".into(), lease: 0 };
     let range = |key: &'static str, range_end: &'static str| (Bytes::from(key), Bytes::from(range_end));
@@ -461,7 +461,7 @@ fn beyond() -> Vec<Call> {
     ]
 }
 
-/// Every row but the one that ends it all.
+/// Returns every row except the one that disables authentication.
 pub(crate) fn all() -> Vec<Call> {
     let mut calls = [users(), cluster(), leases(), lines(), places(), beyond()].concat();
     let points = POINTS.iter().map(|key| (*key, &b""[..]));
@@ -479,7 +479,7 @@ pub(crate) fn all() -> Vec<Call> {
     calls
 }
 
-/// Everybody may do everything from now on.
+/// Returns the call that disables authentication.
 pub(crate) fn disable() -> Call {
     Call::new("AuthDisable".into(), Method::AuthDisable, &pb::AuthDisableRequest {}, Asked::Root)
 }

@@ -1,4 +1,4 @@
-//! The same calls by the JSON gateway.
+//! Makes the same calls through the JSON gateway.
 
 use std::{collections::BTreeMap, fs, net::SocketAddr};
 
@@ -14,14 +14,14 @@ use super::wire::{Answer, refusal_of_watch};
 pub(crate) struct Gateway {
     address: SocketAddr,
     pool: DescriptorPool,
-    /// By the full names of their methods.
+    /// Gateway paths by full method name.
     paths: BTreeMap<String, String>,
 }
 
 impl Gateway {
     pub(crate) fn new(address: SocketAddr) -> Result<Self> {
         let routes = fs::read_to_string(root().join("server/src/gateway/golden/routes"))?;
-        // Of a method's two paths one will do.
+        // If a method has two paths, either will do.
         let path = |line: &str| line.split_once(' ').map(|(path, method)| (method.to_owned(), path.to_owned()));
         Ok(Self {
             address,
@@ -34,11 +34,12 @@ impl Gateway {
         self.paths.contains_key(&format!("{}.{}", method.service(), method.name()))
     }
 
-    /// Sends one message and reads one, whatever the method's shape is.
+    /// Sends one message and reads one, for unary and streaming methods alike.
     pub(crate) fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<Answer> {
         let path = &self.paths[&format!("{}.{}", method.service(), method.name())];
-        let service = self.pool.get_service_by_name(method.service()).context("a service")?;
-        let described = service.methods().find(|described| described.name() == method.name()).context("a method")?;
+        let service = self.pool.get_service_by_name(method.service()).context("unknown service")?;
+        let described =
+            service.methods().find(|described| described.name() == method.name()).context("unknown method")?;
         let body = serde_json::to_string(&DynamicMessage::decode(described.input(), message)?)?;
         let headers: Vec<_> = token.iter().map(|token| ("Authorization", *token)).collect();
         let line =

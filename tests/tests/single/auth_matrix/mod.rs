@@ -1,9 +1,9 @@
-//! The authorisation matrix: every method of the wire contract, called by users of every kind, for keys of every shape, alone
-//! and nested in transactions, at a voter and at a learner, without alarm and with each (`scene.rs`); each answer is held against a
-//! model that was written from etcd's rules and shares no line with the server (`model.rs`).
+//! The authorization matrix. It calls every method as every kind of user, with every key shape, alone and in
+//! transactions, on a voter and a learner, and under each alarm (`scene.rs`). Each response is compared with an
+//! independent model of etcd's rules (`model.rs`).
 //!
-//! 2026 was the year in which etcd found, one after the other, calls and fields that had forgotten to ask. Here a new method
-//! fails [`every_method_by_everybody`] until it has a row.
+//! etcd has had several calls and fields without permission checks. Here a new method fails
+//! [`every_method_matches_the_permission_model`] until it has a row.
 
 mod calls;
 mod json;
@@ -29,20 +29,20 @@ use wire::{Wire, token};
 
 const SECRET: &[u8] = b"only this test and its server know it";
 
-/// Everybody who calls. A token says of whom it is and from which auth revision; `Bad` shows something else.
+/// Returns all callers. A token names a user and an auth revision; `Bad` callers have invalid tokens.
 fn principals(now: u64) -> Vec<(&'static str, Who, Option<String>)> {
     let good = |user: &str, revision| Some(token(SECRET, user, revision, 1 << 40));
     let mut all = vec![
         ("nobody", Who::Nobody, None),
         ("garbage", Who::Bad, Some("garbage".to_owned())),
         ("a simple token", Who::Bad, Some("abcdefghijklmnop.5".to_owned())),
-        ("a forger", Who::Bad, Some(token(b"another secret", "root", now, 1 << 40))),
-        ("a token that ended", Who::Bad, Some(token(SECRET, "root", now, 1))),
-        ("a ghost", Who::Ghost, good("ghost", now)),
+        ("a forged token", Who::Bad, Some(token(b"another secret", "root", now, 1 << 40))),
+        ("an expired token", Who::Bad, Some(token(SECRET, "root", now, 1))),
+        ("an unknown user", Who::Ghost, good("ghost", now)),
         ("root", Who::Root, good("root", now)),
-        ("root of yesterday", Who::OldRoot, good("root", now - 1)),
-        ("root before its password", Who::Outdated, good("root", 1)),
-        ("a reader of yesterday", Who::Old("reader"), good("reader", now - 1)),
+        ("root at an old revision", Who::OldRoot, good("root", now - 1)),
+        ("root before a password change", Who::Outdated, good("root", 1)),
+        ("a reader at an old revision", Who::Old("reader"), good("reader", now - 1)),
     ];
     all.extend(GRANTS.iter().map(|(user, _)| (*user, Who::User(user), good(user, now))));
     all
@@ -54,7 +54,7 @@ async fn as_root(wire: &Wire, root: &str, method: Method, message: impl Into<Byt
     Ok(answer.message.unwrap_or_default())
 }
 
-/// Users and roles as the model has them, and a key on a lease. The auth revision after it.
+/// Creates the model's users and roles, and a leased key. Returns the auth revision.
 async fn prepare(wire: &Wire) -> Result<u64> {
     let root = token(SECRET, "root", 1 << 40, 1 << 40);
     let call = async |method, message: Vec<u8>| as_root(wire, &root, method, message).await;
@@ -69,7 +69,7 @@ async fn prepare(wire: &Wire) -> Result<u64> {
         call(Method::RoleAdd, pb::AuthRoleAddRequest { name: (*user).into() }.encode_to_vec()).await?;
         for (access, key, range_end) in *grants {
             let perm_type = match access {
-                // Both for one range are one permission.
+                // Read and write on one range form a single permission.
                 _ if grants.iter().filter(|(_, from, to)| (from, to) == (key, range_end)).count() > 1 => {
                     Type::Readwrite
                 }
@@ -97,9 +97,9 @@ struct World {
     _members: Growing,
     voter: Wire,
     learner: Wire,
-    /// The voter's.
+    /// The voter's gateway.
     gateway: Gateway,
-    /// The present auth revision, and root's token of it.
+    /// The current auth revision, and root's token for it.
     now: u64,
     root: String,
 }
@@ -114,7 +114,7 @@ impl World {
         members.has_started(0, learner).await?;
         let wire = async |n: usize| Wire::connect(&format!("http://{}", members.members[n].client)).await;
         let (voter, learner) =
-            (wire(0).await?, eventually("a learner that answers", async || wire(learner).await).await?);
+            (wire(0).await?, eventually("response from the learner", async || wire(learner).await).await?);
         let now = prepare(&voter).await.context("preparing users")?;
         let gateway = Gateway::new(members.members[0].client)?;
         Ok(Self { _members: members, voter, learner, gateway, now, root: token(SECRET, "root", now, 1 << 40) })
@@ -132,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    /// Puts back what a call took, for which there must be room.
+    /// Undoes a call's changes, if the scene allowed it to make any.
     async fn restore(&self, scene: Scene, call: &Call) -> Result<()> {
         if scene.learner || call.after.is_empty() || scene.after_all(call)?.is_some() {
             return Ok(());
@@ -145,8 +145,7 @@ impl World {
     }
 }
 
-/// One cell: what comes back must be what the model says, or, where it permits, what this call answers then. True: it was
-/// permitted. A voter's gateway may be asked instead, in JSON.
+/// Checks one cell against the model, over gRPC or the voter's gateway. Returns whether the call was permitted.
 async fn cell(world: &World, scene: Scene, in_json: bool, call: &Call, who: Who, token: Option<&str>) -> Result<bool> {
     let expected = scene.before_all(call)?.or(model::refusal(who, &call.asked));
     let answer = if in_json {
@@ -160,7 +159,7 @@ async fn cell(world: &World, scene: Scene, in_json: bool, call: &Call, who: Who,
 }
 
 #[tokio::test]
-async fn every_method_by_everybody() -> Result<()> {
+async fn every_method_matches_the_permission_model() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let secret = folder.path().join("secret");
     std::fs::write(&secret, SECRET)?;
@@ -173,10 +172,10 @@ async fn every_method_by_everybody() -> Result<()> {
 
     let mut wrong = Vec::new();
     for scene in SCENES {
-        // Somebody may have ended this office in the scene before.
+        // A call in the previous scene may have removed the election leader.
         as_root(&world.voter, &world.root, Method::Put, calls::put_leader()).await?;
         world.alarm(scene, AlarmAction::Activate).await?;
-        // All cells where nothing is in the way, of the other scenes every fifth: in five rows each caller has asked.
+        // Check every cell of the plain scene and every fifth of the others, which covers each caller within five rows.
         let step = if scene == SCENES[0] { 1 } else { 5 };
         let mut number = 0;
         let (mut cells, mut asked_in_json, mut permitted) = (0, 0, 0);
@@ -187,7 +186,7 @@ async fn every_method_by_everybody() -> Result<()> {
                     continue;
                 }
                 cells += 1;
-                // Every third, so that in three rows each caller has asked so.
+                // Use JSON for every third cell, which covers each caller within three rows.
                 let in_json = !scene.learner && cells % 3 == 0 && world.gateway.has(call.method);
                 asked_in_json += usize::from(in_json);
                 match cell(&world, scene, in_json, call, *who, token.as_deref()).await {
@@ -214,7 +213,7 @@ async fn every_method_by_everybody() -> Result<()> {
     }
     ensure!(wrong.is_empty(), "{} cells differ:\n{}", wrong.len(), wrong[..wrong.len().min(60)].join("\n"));
 
-    // Whoever may not end it goes first.
+    // Try the callers that may not disable authentication first.
     let scene = SCENES[0];
     for (_, who, token) in principals.iter().filter(|(_, who, _)| model::refusal(*who, &last.asked).is_some()) {
         cell(&world, scene, false, &last, *who, token.as_deref()).await?;

@@ -1,4 +1,4 @@
-//! etcd's rules, once more and as plainly as they can be said: who is refused what, and with which words.
+//! A simple, independent model of etcd's permission rules and error texts.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -7,10 +7,10 @@ pub(crate) enum Access {
 }
 use Access::{Read, Write};
 
-/// A key, and where the range from it on ends, as a permission has them.
+/// A permission's access type, key and range end.
 pub(crate) type Grant = (Access, &'static [u8], &'static [u8]);
 
-/// Users and what their roles permit: one key, ranges, ranges that only together make one, everything from a key on.
+/// Users and their permissions: one key, ranges, adjacent ranges and open-ended ranges.
 pub(crate) const GRANTS: &[(&str, &[Grant])] = &[
     ("reader", &[(Read, b"k", b"")]),
     ("writer", &[(Write, b"a", b"c"), (Write, b"k", b"")]),
@@ -23,16 +23,16 @@ pub(crate) const GRANTS: &[(&str, &[Grant])] = &[
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Who {
-    /// Shows nothing.
+    /// Sends no token.
     Nobody,
-    /// Shows what no member signed, or what has ended.
+    /// Sends a forged or expired token.
     Bad,
     /// A user that does not exist.
     Ghost,
     Root,
     /// A root whose token is from an earlier auth revision.
     OldRoot,
-    /// A root whose token is from before its password.
+    /// A root whose token predates its password.
     Outdated,
     /// Its token is from an earlier auth revision.
     Old(&'static str),
@@ -42,16 +42,16 @@ pub(crate) enum Who {
 #[derive(Clone, Debug)]
 pub(crate) enum Asked {
     Nothing,
-    /// A token need not be shown, but must be good.
+    /// A token is optional, but must be valid if present.
     Honesty,
     AnyUser,
     Root,
     Keys(Vec<(Access, Vec<u8>, Vec<u8>)>),
-    /// The keys on a lease; a root is not asked for them.
+    /// Access to a lease's keys; root is exempt.
     Leased(Vec<(Access, Vec<u8>, Vec<u8>)>),
-    /// One's own name.
+    /// The caller must be this user, or root.
     User(&'static str),
-    /// A role that one has.
+    /// The caller must have this role, or be root.
     Role(&'static str),
 }
 
@@ -61,7 +61,7 @@ const OLD: &str = "etcdserver: revision of auth store is old";
 const DENIED: &str = "etcdserver: permission denied";
 const UNKNOWN: &str = "etcdserver: user name not found";
 
-/// None: it is permitted.
+/// Returns the expected error, or `None` if the call is permitted.
 pub(crate) fn refusal(who: Who, asked: &Asked) -> Option<&'static str> {
     let name = match who {
         Who::User(name) | Who::Old(name) => name,
@@ -70,7 +70,7 @@ pub(crate) fn refusal(who: Who, asked: &Asked) -> Option<&'static str> {
     };
     let as_root = match who {
         Who::Ghost => Some(UNKNOWN),
-        // The role is looked up now, so an old token is good enough for what only a root may do.
+        // The role is looked up at call time, so an old token suffices for root-only calls.
         Who::Root | Who::OldRoot => None,
         Who::Outdated => Some(OLD),
         _ => Some(DENIED),
@@ -83,7 +83,7 @@ pub(crate) fn refusal(who: Who, asked: &Asked) -> Option<&'static str> {
         (_, Asked::AnyUser) => None,
         (_, Asked::Root) => as_root,
         (Who::Ghost | Who::Outdated, Asked::User(_) | Asked::Role(_)) => as_root,
-        // The roles of this test go by their users' names.
+        // Roles in this test are named after their users.
         (_, Asked::User(own) | Asked::Role(own)) => as_root.filter(|_| name != *own),
         (Who::Root, Asked::Keys(_)) | (Who::Root | Who::OldRoot, Asked::Leased(_)) => None,
         (_, Asked::Leased(keys)) if keys.is_empty() => None,
@@ -94,10 +94,10 @@ pub(crate) fn refusal(who: Who, asked: &Asked) -> Option<&'static str> {
     }
 }
 
-/// Walks from the first key on, from one grant into the next, until the end is reached or nothing leads on.
+/// Returns whether consecutive grants cover the range without a gap.
 fn covered(user: &str, access: Access, from: &[u8], to: &[u8]) -> bool {
     let after = |key: &[u8]| [key, &[0]].concat();
-    // Behind everything stands a key that no grant names.
+    // An open-ended range ends at a key above all grants.
     let end = |key: &[u8], to: &[u8]| match to {
         [] => after(key),
         [0] => vec![0xff; 64],

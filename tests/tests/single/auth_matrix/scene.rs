@@ -1,7 +1,7 @@
-//! What stands in everybody's way: a member that only listens, and alarms.
+//! Conditions that affect every caller: learners and alarms.
 //!
-//! A learner says so before it looks at who calls. An alarm refuses what was permitted, and nothing else: 2026 had an etcd that
-//! forgot its users while there was no space.
+//! A learner rejects a call before authenticating it. An alarm affects only permitted calls; etcd once skipped
+//! permission checks during a NOSPACE alarm.
 
 use anyhow::Result;
 use conclave_proto::etcdserverpb::{self as pb, AlarmType, request_op::Request};
@@ -29,7 +29,7 @@ pub(crate) const SCENES: [Scene; 6] = [
     scene(true, AlarmType::Corrupt),
 ];
 
-/// What a call does to the key space, and whether that needs room.
+/// A call's effect on the key space, and whether it needs free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     None,
@@ -38,7 +38,7 @@ enum Effect {
 }
 
 impl Scene {
-    /// What whoever calls is told, before he is asked who he is.
+    /// Returns the error that precedes authentication.
     pub(crate) fn before_all(self, call: &Call) -> Result<Option<&'static str>> {
         let served = match call.method {
             Method::Status
@@ -53,7 +53,7 @@ impl Scene {
         Ok((self.learner && !served).then_some("etcdserver: rpc not supported for learner"))
     }
 
-    /// What is said to who is permitted.
+    /// Returns the error that a permitted caller gets.
     pub(crate) fn after_all(self, call: &Call) -> Result<Option<&'static str>> {
         Ok(match (self.alarm, effect(call)?) {
             (AlarmType::Nospace, Effect::Adds) => Some("etcdserver: mvcc: database space exceeded"),
@@ -84,13 +84,13 @@ fn effect(call: &Call) -> Result<Effect> {
     })
 }
 
-/// Whether it is done or not: both branches count.
+/// Returns the larger effect of both branches, regardless of which one runs.
 fn of_txn(txn: &pb::TxnRequest) -> Effect {
     let ops = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
     let of_op = |request: &Request| match request {
         Request::RequestPut(_) => Effect::Adds,
         Request::RequestDeleteRange(_) => Effect::Takes,
-        // What is nested goes through the log, even if it only reads; so it does in etcd.
+        // As in etcd, a nested transaction goes through the log even if it only reads.
         Request::RequestTxn(txn) => of_txn(txn).max(Effect::Takes),
         Request::RequestRange(_) => Effect::None,
     };

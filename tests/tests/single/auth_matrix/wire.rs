@@ -1,4 +1,4 @@
-//! Any method by its path, with bytes for messages: the first answer, or the refusal.
+//! Calls any method by path with raw message bytes, and returns the first response or the error.
 
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -24,7 +24,7 @@ pub(crate) struct Answer {
     pub(crate) refusal: Option<String>,
 }
 
-/// Clients of etcd find the status in this text.
+/// Extracts the error from a watch's cancel reason, as etcd's clients do.
 pub(crate) fn refusal_of_watch(reason: &str) -> Option<String> {
     reason.rsplit_once("desc = ").map(|(_, text)| text.to_owned())
 }
@@ -36,7 +36,7 @@ impl Wire {
         Ok(Self(Channel::from_shared(url.to_owned())?.tcp_nodelay(true).connect().await?))
     }
 
-    /// Sends one message and reads one, whatever the method's shape is.
+    /// Sends one message and reads one, for unary and streaming methods alike.
     pub(crate) async fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<Answer> {
         let mut grpc = Grpc::new(self.0.clone());
         grpc.ready().await?;
@@ -54,7 +54,7 @@ impl Wire {
                 let reply = pb::WatchResponse::decode(message.clone())?;
                 let reason = refusal_of_watch(&reply.cancel_reason);
                 if reply.canceled != reason.is_some() {
-                    bail!("a watch that ends without a reason: {reply:?}");
+                    bail!("the watch was canceled without a reason: {reply:?}");
                 }
                 Ok(Answer { message: None, refusal: reason })
             }

@@ -1,4 +1,4 @@
-//! Two and three phases over real SQLite files, and sagas, with a fault at each step there is.
+//! Tests two- and three-phase commit on real SQLite files, and sagas, with a fault at every step.
 
 use std::{
     collections::BTreeMap,
@@ -24,14 +24,14 @@ use super::{
 };
 
 const BANKS: [&str; 2] = ["east", "west"];
-/// West has not got it.
+/// More than the west bank's balance.
 const TOO_MUCH: i64 = 1_000_000;
-/// Steps before which the first record and the decision are written, and west is told first.
+/// The steps that precede writing the first record, writing the decision, and first notifying west.
 const BEGINNING: u32 = 4;
 const DECIDING: u32 = 10;
 const TELLING_WEST: u32 = 14;
 
-/// Each use opens the files anew: nothing is kept but what is in them.
+/// Reopens the files on each use, so that only persisted state survives.
 struct Banks {
     store: Store,
     folder: TempDir,
@@ -68,7 +68,7 @@ impl Banks {
         self.coordinator(steps).await?.run(session, id, &[("east", add(amount)), ("west", add(-amount))]).await
     }
 
-    /// A transfer whose coordinator is gone afterwards.
+    /// Runs a transfer and then discards its coordinator.
     async fn suffer(&self, steps: &Steps, id: &str) -> Option<Result<Transaction, Error>> {
         let session = self.store.lasting().await;
         let told = steps.run(self.transfer(steps, &session, id, 1)).await;
@@ -80,7 +80,7 @@ impl Banks {
         Some(self.coordinator(&Steps::default()).await.unwrap().recover(&self.rescuer).await.unwrap().pop()?.1)
     }
 
-    /// What east has. Nothing is lost, locked or unfinished.
+    /// Checks that nothing is lost, locked or unfinished, and returns east's balance.
     async fn settled(&self) -> i64 {
         assert!(TwoPhase::unfinished(&self.store.client, "c").await.unwrap().is_empty());
         let [east, west]: [i64; 2] =
@@ -154,14 +154,14 @@ pub(crate) async fn what_is_blocked_says_so(store: Store) {
         let done = whole.run(&banks.rescuer, &work.to_string(), &[("east", work.clone())]).await.unwrap();
         assert_eq!((done.stage, banks.settled().await), (Stage::Aborted, 1_000));
     }
-    // Without the log nobody can know.
+    // Without the log, the outcome is unknown.
     assert!(matches!(
         banks.suffer(&Steps::with(Fault::CalleeDies, DECIDING), "1").await,
         Some(Err(Error::Blocked { .. }))
     ));
     assert!(banks.sql("east").execute("DELETE FROM a", []).unwrap_err().to_string().contains("prepared transaction"));
     assert!(banks.transfer(&Steps::default(), &banks.rescuer, "2", 1).await.unwrap().why.contains("locked for c/1@"));
-    soon("the call for help", whole.needs_recovery(&banks.rescuer)).await.unwrap();
+    soon("the recovery notification", whole.needs_recovery(&banks.rescuer)).await.unwrap();
     assert_eq!(banks.recover().await.unwrap().unwrap().stage, Stage::Aborted);
 
     let told = banks.suffer(&Steps::with(Fault::CalleeDies, TELLING_WEST), "3").await.unwrap().unwrap();
@@ -171,9 +171,9 @@ pub(crate) async fn what_is_blocked_says_so(store: Store) {
     assert_eq!(banks.settled().await, 1_001);
 }
 
-/// On etcd, where a write is given up with its connection.
+/// Runs on etcd, where the client abandons a write when its connection breaks.
 #[tokio::test]
-async fn a_beginning_that_arrives_after_it_was_given_up_blocks_nothing() {
+async fn a_late_abandoned_begin_blocks_nothing() {
     let (banks, steps) =
         (Banks::new(Store::begin(super::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));
     let mut transfer = Box::pin(banks.transfer(&steps, &banks.rescuer, "late", 1));
@@ -182,7 +182,7 @@ async fn a_beginning_that_arrives_after_it_was_given_up_blocks_nothing() {
     steps.wake.notify_one();
     assert!(matches!(transfer.await, Err(Error::Unknown(_))));
     let void = format!("c/void/{:x}", banks.rescuer.id());
-    soon("giving back", async { while banks.store.client.get(void.clone()).await.unwrap().is_none() {} }).await;
+    soon("cleanup", async { while banks.store.client.get(void.clone()).await.unwrap().is_none() {} }).await;
     banks.store.link.deliver_request().await;
     assert_eq!(banks.settled().await, 1_000);
 }
@@ -209,7 +209,8 @@ pub(crate) async fn the_time_out_rule_is_right_unless_they_are_cut_apart(store: 
     assert!(matches!(banks.recover().await, Some(Err(Error::Split { participant, .. })) if participant == "west"));
 }
 
-/// Writes its letter when it is done, and the capital when it is undone. It fails at those that the input has.
+/// A saga step that records its letter when run and the capital when undone. It fails if the input contains that
+/// letter.
 pub(crate) struct Letter(pub(crate) char, pub(crate) Arc<Mutex<Vec<char>>>);
 
 impl Stepping<Letter> {

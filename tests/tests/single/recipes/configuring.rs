@@ -18,7 +18,8 @@ fn limits(calls: u32) -> Limits {
 
 async fn open(store: &Store, instance: &str) -> Config<Limits> {
     let options = ConfigOptions::new(limits(1)).instance(instance).versions(3);
-    let options = options.check(|limits| if limits.calls > 0 { Ok(()) } else { Err("nobody could call".to_owned()) });
+    let options =
+        options.check(|limits| if limits.calls > 0 { Ok(()) } else { Err("calls must be positive".to_owned()) });
     Config::open(&store.client, &*store.name, options).await.unwrap()
 }
 
@@ -29,14 +30,14 @@ async fn comes_to(config: &mut Config<Limits>, calls: u32) {
     }
 }
 
-/// Waits until an instance knows for how many a value is staged, which `changed` does not tell.
+/// Waits until an instance sees the staged percentage, which `changed` does not report.
 async fn hears_of(config: &Config<Limits>, staged: Option<u8>) {
     let heard = async {
         while config.staged() != staged {
             tokio::task::yield_now().await;
         }
     };
-    soon("the share of a staged value", heard).await;
+    soon("the staged percentage", heard).await;
 }
 
 #[track_caller]
@@ -74,7 +75,7 @@ pub(crate) async fn what_other_tools_write_wrongly_is_not_taken(store: Store) {
         })
         .await;
         assert_eq!(config.current().value.calls, good - 1, "the last good one stays");
-        assert_eq!(open(&store, "late").await.current().value.calls, 5, "who comes now takes what was written rightly");
+        assert_eq!(open(&store, "late").await.current().value.calls, 5, "a new reader gets the last valid value");
         store.client.put(value.clone(), format!("{{\"calls\": {good}}}")).await.unwrap();
         comes_to(&mut config, good).await;
         assert!(config.rejection().is_none());
@@ -104,7 +105,7 @@ pub(crate) async fn former_versions_come_back(store: Store) {
     let expected = [(6, revisions[4]), (5, revisions[3]), (4, revisions[2])];
     assert!(kept().await.eq(expected));
     assert!(matches!(config.rollback(revisions[0], &config.current()).await, Err(Error::NoVersion)));
-    // What another tool writes over is there too.
+    // A value overwritten by another tool is also in the history.
     store.client.put(format!("{}/value", store.name), "?").await.unwrap();
     assert!(kept().await.eq([(7, revisions[5])].into_iter().chain(expected)));
     soon("a rejection", async {
@@ -152,7 +153,7 @@ pub(crate) async fn some_have_the_next_value_before_others(store: Store) {
     store.link.lose_answer();
     soon("the end", admin.finish(&admin.current())).await.unwrap();
     for instance in &mut instances {
-        // One in ten has the value before it hears that the value is for all.
+        // One in ten instances already has the value before it sees the promotion.
         comes_to(instance, 6).await;
         hears_of(instance, None).await;
         assert_eq!(instance.current().value.calls, 6);

@@ -10,12 +10,12 @@ use super::{Store, soon};
 const CALLERS: i64 = 8;
 const CALLS: i64 = 25;
 
-/// All add 1 at once; the totals that they heard.
+/// Adds 1 from concurrent callers and returns the totals that they saw.
 async fn count(counter: &Counter) -> Vec<i64> {
     count_aloud(counter, watch::Sender::new(0)).await
 }
 
-/// The same, and it tells how many additions were answered so far.
+/// Like `count`, but also publishes the number of completed additions.
 async fn count_aloud(counter: &Counter, answered: watch::Sender<i64>) -> Vec<i64> {
     let mut callers = JoinSet::new();
     for _ in 0..CALLERS {
@@ -36,7 +36,7 @@ async fn count_aloud(counter: &Counter, answered: watch::Sender<i64>) -> Vec<i64
 pub(crate) async fn many_count_at_once(store: Store) {
     let counter = store.client.counter(&*store.name);
     let totals = count(&counter).await.into_iter().collect::<BTreeSet<_>>();
-    assert_eq!(totals, (1..=CALLERS * CALLS).collect(), "each total is told once");
+    assert_eq!(totals, (1..=CALLERS * CALLS).collect(), "each total is returned once");
     assert_eq!(counter.add(-1_000).await.unwrap(), CALLERS * CALLS - 1_000);
     assert_eq!(store.client().await.counter(&*store.name).get().await.unwrap(), CALLERS * CALLS - 1_000);
 }
@@ -49,7 +49,7 @@ pub(crate) async fn additions_whose_answer_is_lost_are_done_once(store: Store) {
         assert_eq!(soon("an addition", counter.add(3)).await.unwrap(), n * 3);
         assert!(!store.link.will_lose_answer());
     }
-    // Others add meanwhile, and what they know of the counter is not true any more.
+    // Other clients add concurrently, so their cached state becomes stale.
     let (others, other) = (store.client().await, store.name.clone());
     let others = tokio::spawn(async move { count(&others.counter(other)).await });
     for _ in 0..20 {
@@ -67,7 +67,7 @@ pub(crate) async fn counting_goes_on_when_the_server_was_away(store: Store) {
     let (tells, mut answered) = watch::channel(0);
     let counting = tokio::spawn(async move { count_aloud(&counter, tells).await });
     for cut in 1..=8 {
-        // Not by asking the server: while one read is slow the callers may do all that is left.
+        // Do not poll the server: the callers could finish during one slow read.
         soon("some additions", answered.wait_for(|answered| *answered >= cut * 20)).await.unwrap();
         store.link.go_away();
         assert!(watching.get().await.unwrap() < CALLERS * CALLS);
@@ -77,7 +77,7 @@ pub(crate) async fn counting_goes_on_when_the_server_was_away(store: Store) {
     assert_eq!(totals, (1..=CALLERS * CALLS).collect());
 }
 
-/// Its sender has asked again long ago.
+/// The delayed request arrives after its sender has retried.
 pub(crate) async fn additions_that_come_late_are_not_done(store: Store) {
     let counter = store.client.counter(&*store.name);
     assert_eq!(counter.add(1).await.unwrap(), 1);

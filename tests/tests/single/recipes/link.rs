@@ -1,4 +1,4 @@
-//! What stands between a client and its server, and fails when it is told to.
+//! A proxy between client and server that injects failures on request.
 
 use std::sync::{
     Arc,
@@ -14,11 +14,11 @@ use tokio::{
     sync::{Notify, watch},
 };
 
-/// What clients of HTTP/2 begin with, before their first frame.
+/// Length of the HTTP/2 client preface.
 const PREFACE: usize = 24;
 /// Frames begin with nine bytes: three for the length of the rest, one for the type, one for flags.
 const FRAME_HEAD: usize = 9;
-/// Requests and answers begin with it.
+/// The frame type that starts requests and responses.
 const HEADERS: u8 = 1;
 /// On the last frame of a request.
 const END_STREAM: u8 = 1;
@@ -31,7 +31,7 @@ pub(crate) struct Link {
 
 #[derive(Default)]
 struct Wires {
-    /// Rises when all connections are cut.
+    /// Incremented to close all connections.
     cuts: watch::Sender<u64>,
     is_away: AtomicBool,
     loses_answer: AtomicBool,
@@ -59,7 +59,7 @@ impl Link {
         link
     }
 
-    /// Cuts all connections; new ones are closed at once until it is back.
+    /// Closes all connections, and closes new ones until the link is restored.
     pub(crate) fn go_away(&self) {
         self.wires.is_away.store(true, SeqCst);
         self.wires.cuts.send_modify(|cuts| *cuts += 1);
@@ -69,22 +69,22 @@ impl Link {
         self.wires.is_away.store(false, SeqCst);
     }
 
-    /// The next answer is lost, and its connection with it: the server has done what was asked.
+    /// Drops the next response and its connection, after the server has executed the request.
     pub(crate) fn lose_answer(&self) {
         self.wires.loses_answer.store(true, SeqCst);
     }
 
-    /// Whether no answer was lost since.
+    /// Returns whether the response is still to be dropped.
     pub(crate) fn will_lose_answer(&self) -> bool {
         self.wires.loses_answer.load(SeqCst)
     }
 
-    /// The next request stays on its way, while its sender loses the connection.
+    /// Holds back the next request and closes its sender's connection.
     pub(crate) fn delay_request(&self) {
         self.wires.delays_request.store(true, SeqCst);
     }
 
-    /// Delivers it, and comes back when the server has done with it.
+    /// Delivers the held request and waits until the server has handled it.
     pub(crate) async fn deliver_request(&self) {
         assert!(!self.wires.delays_request.load(SeqCst), "there was no request");
         self.wires.delivers.notify_one();
@@ -112,7 +112,7 @@ impl Wires {
         self.delivered.notify_one();
     }
 
-    /// Until the connection ends, or a request is to be delayed: that one.
+    /// Forwards requests until the connection ends, or returns the request to hold back.
     async fn ask(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) -> Option<Vec<u8>> {
         let mut preface = [0; PREFACE];
         from.read_exact(&mut preface).await.ok()?;
@@ -132,7 +132,7 @@ impl Wires {
         }
     }
 
-    /// Until the connection ends, or an answer is lost.
+    /// Forwards responses until the connection ends or one is dropped.
     async fn answer(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) {
         while let Some(answer) = frame(from).await {
             let is_lost = answer[3] == HEADERS && self.loses_answer.swap(false, SeqCst);

@@ -32,7 +32,7 @@ pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store)
             if arrives_after_release {
                 store.link.deliver_request().await;
             }
-            soon("the lock", session.mutex("l").lock()).await.unwrap().release().await.unwrap();
+            soon("lock", session.mutex("l").lock()).await.unwrap().release().await.unwrap();
             session.close().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Those who wait for each other: gates, latches, rounds, several locks.
+//! Tests barriers, latches, double barriers and multi-locks.
 
 use conclave_client::{Error, Keys};
 use tokio::task::JoinSet;
@@ -12,7 +12,7 @@ pub(crate) async fn a_gate_lets_nobody_go_before_it_is_open(store: Store) {
         tokio::spawn(async move { gate.wait().await })
     };
     let early = waits();
-    // Its history is gone when it is back.
+    // History is compacted while the client is disconnected.
     store.link.go_away();
     assert!(!early.is_finished());
     store.compact().await;
@@ -39,7 +39,7 @@ pub(crate) async fn a_latch_counts_each_part_once(store: Store) {
     assert_eq!(latch.count_down("a").await.unwrap(), 2);
     store.link.lose_answer();
     assert_eq!(soon("counting", latch.count_down("b")).await.unwrap(), 1);
-    assert_eq!(latch.count_down("a").await.unwrap(), 1, "it begins again after a crash");
+    assert_eq!(latch.count_down("a").await.unwrap(), 1, "a repeated count-down has no effect");
     assert!(!waiting.is_finished());
     assert_eq!(latch.count_down("c").await.unwrap(), 0);
     soon("the latch", waiting).await.unwrap().unwrap();
@@ -59,7 +59,7 @@ pub(crate) async fn rounds_begin_and_end_together(store: Store) {
                 inside.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
                 let entered = barrier.enter().await.unwrap();
                 let came = inside.load(std::sync::atomic::Ordering::SeqCst);
-                assert!(came >= (round + 1) * MEMBERS, "{came} came, and round {round} began");
+                assert!(came >= (round + 1) * MEMBERS, "round {round} started after only {came} arrivals");
                 entered.leave().await.unwrap();
             }
         });
@@ -74,10 +74,10 @@ pub(crate) async fn who_dies_in_a_round_is_not_waited_for(store: Store) {
     let (entered, dead) = (entered.unwrap(), dead.unwrap());
     let leaving = tokio::spawn(entered.leave());
     store.end(&other).await;
-    soon("who is left", leaving).await.unwrap().unwrap();
+    soon("the remaining participant", leaving).await.unwrap().unwrap();
     soon("the end of a session", other.ended()).await;
-    assert!(matches!(soon("the dead", dead.leave()).await, Err(Error::SessionLost)));
-    assert!(matches!(soon("the dead", dies.enter()).await, Err(Error::SessionLost)));
+    assert!(matches!(soon("the dead participant", dead.leave()).await, Err(Error::SessionLost)));
+    assert!(matches!(soon("the dead participant", dies.enter()).await, Err(Error::SessionLost)));
 }
 
 pub(crate) async fn who_dies_while_it_waits_is_told(store: Store) {
@@ -90,10 +90,10 @@ pub(crate) async fn who_dies_while_it_waits_is_told(store: Store) {
     let keys = Keys::prefix(format!("{}/", store.name));
     let thrown_out = waits();
     soon("its key", async { while store.client.delete(&keys).await.unwrap() == 0 {} }).await;
-    assert!(matches!(soon("who was thrown out", thrown_out).await.unwrap(), Err(Error::SessionLost)));
+    assert!(matches!(soon("the evicted participant", thrown_out).await.unwrap(), Err(Error::SessionLost)));
     let waiting = waits();
     store.end(&session).await;
-    assert!(matches!(soon("the dead", waiting).await.unwrap(), Err(Error::SessionLost)));
+    assert!(matches!(soon("the dead participant", waiting).await.unwrap(), Err(Error::SessionLost)));
 }
 
 pub(crate) async fn several_locks_in_any_order_do_not_block_each_other(store: Store) {
@@ -113,7 +113,7 @@ pub(crate) async fn several_locks_in_any_order_do_not_block_each_other(store: St
     soon("locks", holders.join_all()).await;
     let one = session.mutex(name("b")).lock().await.unwrap();
     assert!(matches!(session.mutexes(["a", "b"].map(name)).try_lock().await, Err(Error::Held)));
-    // It gave back what it had.
+    // The locks already acquired were released.
     drop(soon("the other lock", session.mutex(name("a")).lock()).await.unwrap());
     one.release().await.unwrap();
     let guards = soon("both", session.mutexes(["a", "b"].map(name)).lock()).await.unwrap();

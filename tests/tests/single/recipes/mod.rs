@@ -1,4 +1,4 @@
-//! Recipes of the client library against Conclave and against etcd. Each goes through a link that breaks when it is told to.
+//! Tests the client recipes against Conclave and etcd, through a link that injects failures.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -22,10 +22,10 @@ use conclave_tests::process::{Kind, Server, conclavectl, run_to_end};
 use futures::future::{LocalBoxFuture, select_all};
 use link::Link;
 
-/// Longer than anything takes here; what waits for so long waits for ever.
+/// A wait this long counts as a hang.
 const FOR_EVER: Duration = Duration::from_secs(60);
 
-/// A server, and a name for what is made there.
+/// A server, and the name that a test uses for its keys.
 struct Store {
     _server: Server,
     endpoint: String,
@@ -43,25 +43,25 @@ impl Store {
         Self { _server: server, endpoint, link, client, name: "recipes".to_owned() }
     }
 
-    /// Another client, by the same link.
+    /// Returns another client on the same link.
     async fn client(&self) -> Client {
         Options::new([self.link.endpoint.clone()]).connect().await.unwrap()
     }
 
-    /// A session that hears within 3 s that it was ended, and outlives a stall of 5 s.
+    /// Returns a session that detects revocation within 3 s and survives a 5 s stall.
     async fn session(&self) -> Session {
         let (ttl, grace) = (Duration::from_secs(9), Duration::from_secs(6));
         Session::begin(&self.client, SessionOptions { ttl, grace, delay: Duration::ZERO }).await.unwrap()
     }
 
-    /// One that no busy machine puts in jeopardy.
+    /// Returns a session whose timeouts are long enough for any busy machine.
     async fn lasting(&self) -> Session {
         Session::begin(&self.client, SessionOptions { ttl: FOR_EVER, grace: FOR_EVER / 2, delay: Duration::ZERO })
             .await
             .unwrap()
     }
 
-    /// What `conclavectl` prints for a line of a shell, or its error.
+    /// Runs a `conclavectl` shell line and returns its output or error.
     async fn ctl(&self, line: &str) -> Result<String, String> {
         let mut shell = Command::new("bash");
         shell.arg("-c").arg(format!("\"$0\" --endpoints={} {line}", self.endpoint)).arg(conclavectl().unwrap());
@@ -69,20 +69,20 @@ impl Store {
         if ended.status.success() { Ok(ended.stdout) } else { Err(ended.stderr) }
     }
 
-    /// Ends a session as if it had not been heard of: its holder is not asked.
+    /// Revokes a session's lease without involving its holder, as an expiry would.
     async fn end(&self, session: &Session) {
         let mut leases = LeaseClient::connect(self.endpoint.clone()).await.unwrap();
         leases.lease_revoke(LeaseRevokeRequest { id: session.id() }).await.unwrap();
     }
 
-    /// Writes by a way that does not fail; at which revision.
+    /// Puts directly, bypassing the link. Returns the revision.
     async fn put_directly(&self, key: &str, value: &str) -> i64 {
         let mut kvs = KvClient::connect(self.endpoint.clone()).await.unwrap();
         let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
         kvs.put(put).await.unwrap().into_inner().header.unwrap().revision
     }
 
-    /// Forgets all history, by a way that does not fail.
+    /// Compacts all history, bypassing the link.
     async fn compact(&self) {
         let revision = self.put_directly("other", "").await;
         let mut kvs = KvClient::connect(self.endpoint.clone()).await.unwrap();
@@ -91,26 +91,26 @@ impl Store {
 }
 
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(FOR_EVER, future).await.unwrap_or_else(|_| panic!("waited for ever: {what}"))
+    tokio::time::timeout(FOR_EVER, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
-/// Waits for something while others go on, of whom none may end.
+/// Awaits `wanted` while polling `others`, none of which may complete.
 async fn drive<T>(others: &mut [LocalBoxFuture<'_, ()>], wanted: impl Future<Output = T>) -> T {
     tokio::select! {
-        done = soon("what others bring about", wanted) => done,
-        ((), which, _) = select_all(others) => panic!("number {which} has ended"),
+        done = soon("progress of the background tasks", wanted) => done,
+        ((), which, _) = select_all(others) => panic!("background task {which} ended"),
     }
 }
 
-/// A million of them: `make queues`.
+/// `make queues` runs a million jobs.
 #[test]
-fn no_job_is_lost_with_workers_that_are_killed() {
+fn killed_workers_lose_no_job() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_queues"));
     program.args(["--jobs=5000", "--batch=16"]).env("CONCLAVE_BIN", Kind::Conclave.program().unwrap());
     assert!(program.status().unwrap().success());
 }
 
-/// Every recipe by the helpers of Conclave, and by the means of any etcd.
+/// Runs every recipe with Conclave's extensions and with the plain etcd API.
 macro_rules! recipes {
     ($($module:ident::$name:ident,)*) => {
         mod on_conclave {

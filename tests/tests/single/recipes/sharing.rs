@@ -1,4 +1,4 @@
-//! Shards, rings, STM, rates and flags; all recipes by the command line; and their keys.
+//! Tests shards, rings, STM, rate limits and flags, the recipe commands, and the key layouts.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ pub(crate) async fn shards_move_when_their_owner_has_let_go(store: Store) {
         (Err(Error::Fenced), Err(Error::Fenced))
     ));
     assert_eq!(store.ctl("shards a").await.unwrap().matches("owner=bert").count(), 75);
-    // Its session lives on.
+    // Its session stays alive.
     drop(anna);
     assert_eq!(soon("the rest", bert.next()).await.unwrap().gained.len(), 25);
     store.end(&other).await;
@@ -91,7 +91,7 @@ pub(crate) async fn stm_runs_again_as_its_isolation_says(store: Store) {
                 (1, key) => drop(store.put_directly(key, "new").await),
                 _ => {}
             }
-            assert!(stm.get("read").await?.is_none() || attempts > 1, "reads are of one revision");
+            assert!(stm.get("read").await?.is_none() || attempts > 1, "reads must come from one revision");
             stm.delete("both");
             stm.put("written", "own");
             stm.get("written").await
@@ -148,7 +148,7 @@ pub(crate) async fn all_by_the_command_line(store: Store) {
     }
 }
 
-/// The page is the golden file.
+/// The documentation page is the golden file.
 pub(crate) async fn keys_are_as_their_page_says(store: Store) {
     let (steps, session) = (Steps::default(), store.lasting().await);
     let still = &steps.around(store.client.clone());

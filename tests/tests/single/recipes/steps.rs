@@ -1,4 +1,5 @@
-//! Counts the steps of a recipe, one before and one behind each call of the store or of a participant, and has something happen at one.
+//! Counts a recipe's steps, one before and one after each store or participant call, and injects a fault at one of
+//! them.
 
 use std::sync::{
     Arc,
@@ -16,12 +17,12 @@ use tokio::sync::Notify;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The caller stands still, until it is dropped or woken.
+    /// The caller blocks until it is dropped or woken.
     #[default]
     Halts,
-    /// The same, and it gives back what it drops.
+    /// The same, but cleanup on drop still runs.
     Pauses,
-    /// Who is called is gone from then on.
+    /// The callee is unavailable from then on.
     CalleeDies,
 }
 
@@ -53,7 +54,7 @@ impl Steps {
         self.taken.load(SeqCst)
     }
 
-    /// None if it has halted.
+    /// Returns `None` if the work halted.
     pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             done = work => Some(done),
@@ -102,7 +103,7 @@ impl Store for Stepping<Client> {
         Box::pin(self.call(Error::Deadline, self.inner.write(request)))
     }
 
-    /// Who crashes gives nothing back.
+    /// A crashed caller does no cleanup.
     fn give_back(&self, request: TxnRequest) {
         if matches!(self.steps.at, Some((_, Fault::Pauses))) {
             self.inner.give_back(request);
@@ -121,7 +122,7 @@ impl Store for Stepping<Client> {
         self.inner.steady_ms()
     }
 
-    /// Clock and chance stand still, so that what is written is the same each time.
+    /// Time and randomness are fixed, so that written values are deterministic.
     fn wall_ms(&self) -> u64 {
         1_800_000_000_000
     }

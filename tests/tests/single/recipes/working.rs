@@ -47,7 +47,7 @@ pub(crate) async fn a_queue_refuses_what_does_not_fit(store: Store) {
     let (ids, batch) = (queue.put(&largest).await.unwrap(), vec![Job::default(); 34]);
     let puts = join_all((0..20).map(|_| queue.put(&batch))).await;
     assert_eq!(puts.iter().filter(|put| matches!(put, Err(Error::Full { most: 200 }))).count(), 16);
-    assert_eq!(queue.put(&largest).await.unwrap(), ids, "known keys need no room");
+    assert_eq!(queue.put(&largest).await.unwrap(), ids, "deduplicated jobs need no capacity");
     queue.done(&queue.worker(&store.lasting().await).claim(64).await.unwrap()).await.unwrap();
     assert_eq!((queue.put(&largest).await.unwrap(), queue.length().await.unwrap().ready), (ids, 136));
     store.put_directly("q/about", r#"{"recipe":"queue","version":2,"settings":{}}"#).await;
@@ -93,7 +93,7 @@ pub(crate) async fn a_slow_worker_loses_its_job(store: Store) {
     assert_eq!(store.client.get("result").await.unwrap().unwrap().value, "next");
 }
 
-/// More of them than a sweep reads at once.
+/// Uses more claims than one sweep reads.
 pub(crate) async fn all_claims_of_a_dead_worker_come_back(store: Store) {
     let queue = Queue::declare(&store.client, "q", QueueOptions { max_jobs: 2_000, ..PATIENT }).await.unwrap();
     let session = store.lasting().await;
@@ -166,7 +166,7 @@ pub(crate) async fn a_group_handles_all_in_order_and_moves_little(store: Store) 
         };
         let now = drive(&mut consumers, settles).await;
         let moved = now.iter().zip(&before).filter(|(now, before)| now != before).count();
-        assert_eq!(moved, PARTITIONS / count.max(others), "the ideal, in round {round}");
+        assert_eq!(moved, PARTITIONS / count.max(others), "expected the minimum number of moves in round {round}");
         before = now;
     }
     drive(&mut consumers, async {

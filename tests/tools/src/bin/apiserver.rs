@@ -1,4 +1,4 @@
-//! A real Kubernetes that stores in Conclave, and in etcd: `make apiserver`.
+//! `make apiserver`: runs a real Kubernetes API server on Conclave and on etcd.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,7 @@ struct Args {
     /// Versions of Kubernetes.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "1.36,1.37")]
     kubernetes: Vec<Kubernetes>,
-    /// Write table and figures into this folder.
+    /// Directory for the table and figures.
     #[arg(long)]
     out: Option<PathBuf>,
 }

@@ -1,8 +1,6 @@
-//! What the state machine costs: CPU of the thread that applies puts, and of the whole process, for each put.
+//! Measures the state machine's CPU time per put, for the apply thread and for the process.
 //!
-//!     apply_bench [--dir DIR] [--puts N] [--keys N] [--entries N] [--bytes N]
-//!
-//! The first round creates keys, the others overwrite them; keys come in random order.
+//! The first round creates keys and later rounds overwrite them, in random order.
 
 use std::path::PathBuf;
 
@@ -21,18 +19,18 @@ use rand_chacha::ChaCha8Rng;
 
 #[derive(Parser)]
 struct Options {
-    /// Where the store is made.
+    /// Directory in which to create the store.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Puts of a round.
+    /// Puts per round.
     #[arg(long, default_value_t = 200_000)]
     puts: u64,
     #[arg(long, default_value_t = 100_000)]
     keys: u64,
-    /// Entries of a batch.
+    /// Entries per batch.
     #[arg(long, default_value_t = 16)]
     entries: u64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 256)]
     bytes: usize,
     #[arg(long, default_value_t = 3)]

@@ -1,4 +1,4 @@
-//! `make availability`: what clients feel of members that are killed, moved, cut off or slow.
+//! `make availability`: measures the client impact of kills, leadership transfers, partitions and slow members.
 
 use std::path::PathBuf;
 
@@ -16,16 +16,16 @@ struct Args {
     /// How often the leader is killed, a follower is killed, and leadership is moved.
     #[arg(long, default_value_t = 50)]
     times: usize,
-    /// Seconds of each stretch whose p99 is measured.
+    /// Seconds per p99 measurement.
     #[arg(long, default_value_t = 20)]
     seconds: u32,
-    /// What all members hold when they are killed together, in megabytes.
+    /// State size in megabytes when all members are killed together.
     #[arg(long, default_value_t = 1_024)]
     state_mb: u64,
-    /// One part of the table.
+    /// Run only this part.
     #[arg(long, value_parser = ["kills", "ailments", "storms"])]
     only: Option<String>,
-    /// Where JSON and table go; nowhere if absent.
+    /// Directory for the JSON and the table; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `make bench`: the pages of `docs/benchmarks` that set loads on Conclave beside the same on its peers.
+//! `make bench`: compares Conclave with other stores and generates the pages in `docs/benchmarks`.
 
 use std::path::PathBuf;
 
@@ -12,19 +12,19 @@ struct Args {
     /// Seconds of each measurement, after half a second of warm-up.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-    /// How often each load is measured A B B A.
+    /// Number of A-B-B-A rounds per workload.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// All of them if absent.
+    /// Pages to generate; all by default.
     #[arg(long, value_delimiter = ',', value_parser = PAGES.map(|(name, _)| name))]
     page: Vec<String>,
     /// Only loads whose name contains this.
     #[arg(long)]
     only: Option<String>,
-    /// Where samples, tables and pictures go; nowhere if absent.
+    /// Directory for samples, tables and charts; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Measure nothing: make tables and pictures of the samples that are there.
+    /// Regenerate tables and charts from existing samples without measuring.
     #[arg(long, requires = "out")]
     again: bool,
 }

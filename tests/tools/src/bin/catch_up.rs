@@ -1,4 +1,4 @@
-//! `make catchup`: what clients feel of a member that comes back a million entries behind, or behind a cut log.
+//! `make catchup`: measures client latency while a member catches up from the log or a snapshot.
 
 use std::path::PathBuf;
 
@@ -13,10 +13,10 @@ use conclave_tests::bench::{
 #[derive(Debug, Parser)]
 #[command(about = "Measures puts while a member that was away catches up")]
 struct Args {
-    /// Entries that it misses.
+    /// Number of entries that the member misses.
     #[arg(long, default_value_t = 1_000_000)]
     entries: u64,
-    /// Size of the state that an archive brings, in megabytes.
+    /// Snapshot size in megabytes.
     #[arg(long, default_value_t = 300)]
     state_mb: u64,
     #[arg(long, default_value_t = 5)]
@@ -24,10 +24,10 @@ struct Args {
     /// `log` or `archive`; both if absent.
     #[arg(long)]
     only: Option<String>,
-    /// The p99 may be so many times the quiet one; above it the program fails.
+    /// Fail if p99 latency exceeds the baseline by this factor.
     #[arg(long, default_value_t = 1.3)]
     most: f64,
-    /// Where JSON and table go; nowhere if absent.
+    /// Directory for the JSON and the table; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
 }

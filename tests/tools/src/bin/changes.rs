@@ -1,4 +1,4 @@
-//! `make changes`: what clients feel of a planned leader move, of a newcomer with everything to copy, and of a backup.
+//! `make changes`: measures client latency during leadership transfer, member addition and backup.
 
 use std::path::PathBuf;
 
@@ -25,30 +25,31 @@ struct Args {
     /// 100 puts and 900 gets a second, instead of puts at a quarter of the peak.
     #[arg(long, conflicts_with = "etcd")]
     mixed: bool,
-    /// Seconds of each quiet stretch: as long as a copy takes.
+    /// Seconds per baseline measurement; should match the duration of a copy.
     #[arg(long, default_value_t = 50)]
     seconds: u32,
-    /// Where backups go, and a newcomer that is apart. In memory: three members share one disk here, and a backup is not meant to lie beside its member.
+    /// Directory for backups and a separately stored new member. The default is in memory, to avoid the disk that the
+    /// three members share.
     #[arg(long, default_value = "/dev/shm")]
     backup_to: PathBuf,
     #[arg(long, default_value_t = 3)]
     rounds: u32,
-    /// All of them if absent.
+    /// Cases to run; all by default.
     #[arg(long, value_delimiter = ',', value_parser = CASES)]
     only: Vec<String>,
-    /// Measure the real etcd instead; nothing is judged then.
+    /// Measure etcd instead, without enforcing limits.
     #[arg(long)]
     etcd: bool,
-    /// The p99 of the gaps of moves may be so long, in milliseconds; above it the program fails.
+    /// Fail if the p99 write gap during transfers exceeds this many milliseconds.
     #[arg(long, default_value_t = 300.0)]
     gap_ms: f64,
-    /// A copy may make the p99 of puts so many times the quiet one.
+    /// Fail if a copy raises p99 put latency above the baseline by this factor.
     #[arg(long, default_value_t = 1.3)]
     most: f64,
-    /// And take so many seconds.
+    /// Fail if a copy takes more than this many seconds.
     #[arg(long, default_value_t = 60.0)]
     copy_s: f64,
-    /// Where JSON and table go; nowhere if absent.
+    /// Directory for the JSON and the table; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -74,7 +75,7 @@ fn main() -> Result<()> {
     if let Some(gap) = result["moves"]["gap_p99_ms"].as_f64() {
         ensure!(gap <= args.gap_ms, "p99 of the gaps of moves is {gap:.0} ms");
     }
-    // A mirror is a client like any other, and nothing is promised of it.
+    // A mirror is an ordinary client, so no limit applies to it.
     for case in result["copies"].as_array().into_iter().flatten().filter(|case| case["case"] != "mirror") {
         let (name, number) = (&case["case"], |field: &str| case[field].as_f64().unwrap_or(f64::INFINITY));
         let (ratio, took) = (number("p99_ratio_median"), number("took_s_median"));

@@ -1,6 +1,6 @@
-//! Real members under faults of processes, networks, disks and clocks; what their clients saw is judged.
+//! Runs real members under process, network, disk and clock faults, and checks the clients' histories.
 //!
-//! As root, with `ip` and `iptables` (`scripts/setup.sh chaos`), members get network namespaces of their own.
+//! As root, with `ip` and `iptables` (`scripts/setup.sh chaos`), each member gets its own network namespace.
 
 use std::{path::PathBuf, time::Instant};
 
@@ -17,38 +17,37 @@ use conclave_tests::{
     process::{Kind, skip},
 };
 
-/// Rounds that a campaign goes on beyond its end while something has not happened yet.
+/// Extra rounds allowed while some fault has not yet occurred.
 const SPARE_ROUNDS: usize = 3;
 
 #[derive(Debug, Parser)]
 #[command(about = "Kills, pauses and cuts off members of real clusters, and judges what their clients saw")]
 struct Args {
-    /// Ends when so many processes were killed.
+    /// Stop after this many kills.
     #[arg(long, default_value_t = usize::MAX)]
     kills: usize,
-    /// Begins no round after so many seconds.
+    /// Start no new round after this many seconds.
     #[arg(long, default_value_t = 3_600)]
     seconds: u64,
     /// Members of a cluster; by default three, and five in two rounds of five.
     #[arg(long)]
     members: Option<usize>,
-    /// Of the first round; later ones count on. By default another one each time.
+    /// Seed of the first round, incremented for later ones; different on each run by default.
     #[arg(long)]
     seed: Option<u64>,
-    /// Judge the real etcd instead: what fails there is a fault of the judge.
+    /// Run etcd instead, to validate the checker.
     #[arg(long)]
     etcd: bool,
-    /// Stay in this network, with a proxy in front of each member.
+    /// Use a proxy in front of each member instead of network namespaces.
     #[arg(long)]
     proxies: bool,
-    /// Whether members keep so little of their logs that who was away gets the whole state: `always`, `never`, or by
-    /// default in two rounds of three.
+    /// When to keep logs so short that a returning member needs a snapshot; by default in two of three rounds.
     #[arg(long, default_value = "mostly", value_parser = ["always", "never", "mostly"])]
     short_logs: String,
-    /// A `conclave` of an earlier version: members begin with it, and rolling restarts are upgrades and rollbacks.
+    /// An earlier `conclave` binary to start with, which turns rolling restarts into upgrades and rollbacks.
     #[arg(long)]
     previous: Option<PathBuf>,
-    /// A short run, in which not everything has to happen.
+    /// Do not require every fault to occur.
     #[arg(long)]
     short: bool,
 }
@@ -61,7 +60,7 @@ fn main() -> Result<()> {
     if matches!(network, Network::Proxies) && !args.proxies {
         match possible() {
             Ok(()) => {
-                // Built outside, where a module proxy can be reached.
+                // Build outside the namespaces, where the module proxy is reachable.
                 kind.program()?;
                 let namespaces = Namespaces::make(MOST_MEMBERS)?;
                 let status = runtime.block_on(namespaces.run_inside())?;
@@ -77,7 +76,7 @@ fn main() -> Result<()> {
     runtime.block_on(campaign(&args, kind, &network))
 }
 
-/// Says what is left out.
+/// Returns the available fault mechanisms and reports the skipped ones.
 fn means(kind: Kind, network: &Network) -> Means {
     let (namespaces, is_ours) = (matches!(network, Network::Namespaces { .. }), kind == Kind::Conclave);
     let has = |is_there: bool, otherwise: &str| {
@@ -89,7 +88,7 @@ fn means(kind: Kind, network: &Network) -> Means {
     Means {
         namespaces,
         shaping: namespaces && has(network.can_shape(), "no NFQUEUE or TEE: packets are not held back or doubled"),
-        // etcd panics where its disk fails, and Go asks no library for the time.
+        // etcd panics on disk errors, and Go does not get the time through libc.
         disks: namespaces && is_ours && has(disks::possible().is_ok(), "no FUSE or ptrace: disks stay well in chaos"),
         clocks: namespaces && is_ours && has(clocks::library().is_ok(), "no libfaketime: clocks do not step"),
         joint: is_ours,
@@ -105,7 +104,7 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
         if is_over && (all.missing(means).is_empty() || spare.next().is_none()) {
             break;
         }
-        // All by the seed, so that a failing one is run again as it was.
+        // Derive all settings from the seed, so that a failure can be repeated.
         let size = args.members.unwrap_or(if seed % 5 < 2 { 5 } else { 3 });
         let short_logs = args.short_logs == "always" || (args.short_logs == "mostly" && seed % 3 != 2);
         let shims = means.disks && seed % 4 != 3;
@@ -115,10 +114,12 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
         let plan =
             Plan { kind, size, seed, means, short_logs, shims, previous, kills, folder: folder.path().to_owned() };
         let judged = round(&plan, network).await;
-        let again = || format!("again with `make chaos SEED={seed} MEMBERS={size}`; kept: {}", folder.keep().display());
+        let again = || {
+            format!("repeat with `make chaos SEED={seed} MEMBERS={size}`; files kept in {}", folder.keep().display())
+        };
         let report = judged.with_context(again)?;
         let (answers, kills) = (report.history.done, report.strokes.kills);
-        println!("{:>5} s  seed {seed}, {size} members: {answers} answers, {kills} kills", began.elapsed().as_secs());
+        println!("{:>5} s  seed {seed}, {size} members: {answers} responses, {kills} kills", began.elapsed().as_secs());
         all.add(&report);
     }
     println!("{all}");

@@ -9,25 +9,25 @@ use conclave_tests::{
     process::{Kind, Options, Server},
 };
 
-/// From this many operations on, a script meets everything: the rarest is then expected 16 times.
+/// A script of this length covers every case; the rarest is expected 16 times.
 const COMPLETE_FROM: u64 = 50_000;
 
 #[derive(Debug, Parser)]
 #[command(about = "Runs one random script against two servers and compares every reply")]
 struct Args {
-    /// Operations to draw.
+    /// Number of random operations.
     #[arg(long, default_value_t = 100_000)]
     ops: u64,
-    /// Which script; the same seed is the same script as long as the replies are the same.
+    /// Script seed. A seed gives the same script as long as the responses are the same.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// `etcd`, `conclave` or the URL of a fresh server.
     #[arg(long, default_value = "etcd")]
     first: String,
-    /// The same for the server that is judged.
+    /// The server under test, in the same form.
     #[arg(long, default_value = "conclave")]
     second: String,
-    /// Plant a wrong reply, to see that it is found.
+    /// Inject a wrong response to check that it is detected.
     #[arg(long, value_enum)]
     mutation: Option<Mutation>,
     /// Print how often everything occurred.

@@ -1,6 +1,6 @@
-//! Many watchers of one range behind `grpc-proxy`: what an event costs, and how few of them the member sees.
+//! Measures event cost and watch coalescing for many watchers of one range behind `grpc-proxy`.
 //!
-//! Prints what it saw as JSON. A watcher was told of a put when its client has read it; the slowest one counts.
+//! Prints JSON. A put's latency ends when the slowest watcher's client has read it.
 
 use std::time::{Duration, Instant};
 
@@ -19,17 +19,17 @@ use tokio::{sync::mpsc, task::JoinSet};
 struct Plan {
     #[arg(long, default_value_t = 100_000)]
     watchers: usize,
-    /// Over which they are spread, each on a connection of its own.
+    /// Number of streams that share the watchers, each on its own connection.
     #[arg(long, default_value_t = 100)]
     streams: usize,
     #[arg(long, default_value_t = 20)]
     puts: usize,
-    /// Measure the real etcd's proxy before the real etcd instead.
+    /// Measure etcd and its proxy instead.
     #[arg(long)]
     etcd: bool,
 }
 
-/// A client with its part of the watchers: says when all of them exist, and at each put when all were told.
+/// Runs one client's watchers. Reports when all are created, and when all have received each put.
 async fn follow(url: String, watchers: usize, told: &mpsc::Sender<Result<Instant>>) -> Result<()> {
     let client = Client::connect(&url).await?;
     let (requests, mut responses) = client.watch_stream();
@@ -71,7 +71,7 @@ async fn main() -> Result<()> {
         let (url, watchers, told) = (format!("http://{address}"), plan.watchers / plan.streams, told.clone());
         clients.spawn(async move {
             if let Err(error) = follow(url, watchers, &told).await {
-                // Nobody listens if another one failed before.
+                // The receiver is gone if another client failed first.
                 let _ = told.send(Err(error)).await;
             }
         });

@@ -79,7 +79,7 @@ impl Progress {
 }
 
 fn work(options: &Options, progress: &Mutex<Progress>) {
-    let progress = || progress.lock().expect("nobody panics with it");
+    let progress = || progress.lock().expect("the lock is not poisoned");
     let Options { members, seconds, only, without, .. } = options;
     for seed in std::iter::from_fn(|| progress().next()) {
         let case = Case { seed, members: *members, seconds: *seconds, only: only.clone(), without: without.clone() };
