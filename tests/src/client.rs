@@ -89,9 +89,9 @@ impl Client {
     /// Returns the server's error.
     pub async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let (requests, queue) = mpsc::channel(1);
-        requests.send(pb::LeaseKeepAliveRequest { id }).await.expect("the queue has room for one");
+        requests.send(pb::LeaseKeepAliveRequest { id }).await.expect("the queue has capacity for one request");
         let mut responses = self.lease.clone().lease_keep_alive(ReceiverStream::new(queue)).await?.into_inner();
-        responses.message().await?.ok_or_else(|| Status::unknown("the stream ended without an answer"))
+        responses.message().await?.ok_or_else(|| Status::unknown("the stream ended without a response"))
     }
 }
 

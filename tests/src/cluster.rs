@@ -282,9 +282,9 @@ impl Cluster {
                 let status = status.into_inner();
                 found.push((n, status.header.context("missing header")?.member_id, status.leader));
             }
-            let leader = found.first().context("one runs")?.2;
+            let leader = found.first().context("no member is running")?.2;
             ensure!(leader != 0 && found.iter().all(|(.., other)| *other == leader), "{found:?}");
-            Ok(found.iter().find(|(_, id, _)| *id == leader).context("the leader runs")?.0)
+            Ok(found.iter().find(|(_, id, _)| *id == leader).context("the leader is not running")?.0)
         })
         .await
     }
@@ -332,7 +332,7 @@ pub async fn agree(urls: &[String]) -> Result<i64> {
             found.push((hash.hash_revision, hash.hash));
         }
         ensure!(found.windows(2).all(|pair| pair[0] == pair[1]), "{found:?}");
-        Ok(found.first().context("one runs")?.0)
+        Ok(found.first().context("no member is running")?.0)
     })
     .await
 }

@@ -62,7 +62,7 @@ impl Contenders {
 
     /// Reads a line and returns whether it is "ready".
     fn next(&mut self) -> Result<bool> {
-        let line = self.lines.recv_timeout(PATIENCE).context("no word from the contenders")?;
+        let line = self.lines.recv_timeout(PATIENCE).context("no output from the contenders")?;
         if line == "ready" {
             return Ok(true);
         }
@@ -74,7 +74,7 @@ impl Contenders {
         let hold: Value = serde_json::from_str(line)?;
         let number = |name: &str| hold[name].as_i64().with_context(|| format!("no {name} in {line}"));
         self.holds.push(Hold {
-            way: hold["way"].as_str().context("a way")?.to_owned(),
+            way: hold["way"].as_str().context("missing lock method")?.to_owned(),
             created: number("created")?,
             first: number("first")?,
             last: number("last")?,
@@ -126,7 +126,7 @@ pub fn judge(holds: &[Hold]) -> Result<()> {
     for pair in holds.windows(2) {
         let [earlier, later] = pair else { continue };
         ensure!(earlier.last < later.first, "two held at the same time: {earlier:?} and {later:?}");
-        ensure!(earlier.created < later.created, "who came later held first: {earlier:?} before {later:?}");
+        ensure!(earlier.created < later.created, "a later waiter acquired first: {earlier:?} before {later:?}");
     }
     Ok(())
 }
@@ -144,7 +144,7 @@ mod tests {
         assert!(judge(&[hold(3, 9, 10), hold(2, 6, 7)]).is_ok());
         let twice = judge(&[hold(2, 6, 9), hold(3, 8, 10)]).expect_err("they overlap");
         assert!(twice.to_string().starts_with("two held at the same time"));
-        let jumped = judge(&[hold(5, 6, 7), hold(3, 9, 10)]).expect_err("the line was jumped");
-        assert!(jumped.to_string().starts_with("who came later held first"));
+        let jumped = judge(&[hold(5, 6, 7), hold(3, 9, 10)]).expect_err("the queue was jumped");
+        assert!(jumped.to_string().starts_with("a later waiter acquired first"));
     }
 }

@@ -233,7 +233,7 @@ impl Followed {
         loop {
             match self.lines.recv_timeout(PATIENCE) {
                 Ok(line) => all.push(line),
-                Err(e) => bail!("{last:?} did not come ({e}); there were {all:#?}"),
+                Err(e) => bail!("{last:?} was not printed ({e}); got {all:#?}"),
             }
             if all.last().is_some_and(|line| line == last) {
                 return Ok(all);

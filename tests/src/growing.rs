@@ -137,9 +137,9 @@ impl Growing {
                 let status = Client::connect(&url).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner();
                 found.push((n, status.header.context("missing header")?.member_id, status.leader));
             }
-            let leader = found.first().context("one runs")?.2;
+            let leader = found.first().context("no member is running")?.2;
             ensure!(leader != 0 && found.iter().all(|(.., other)| *other == leader), "{found:?}");
-            Ok(found.iter().find(|(_, id, _)| *id == leader).context("the leader runs")?.0)
+            Ok(found.iter().find(|(_, id, _)| *id == leader).context("the leader is not running")?.0)
         })
         .await
     }
@@ -231,7 +231,7 @@ impl Growing {
     /// # Errors
     /// Fails on timeout.
     pub async fn has_started(&self, n: usize, newcomer: usize) -> Result<u64> {
-        let started = eventually("a newcomer that runs", async || self.id(n, &self.members[newcomer].name).await).await;
+        let started = eventually("running new member", async || self.id(n, &self.members[newcomer].name).await).await;
         started.with_context(|| self.logs())
     }
 
@@ -243,7 +243,7 @@ impl Growing {
         let hex = format!("{id:x}");
         let others = |n: &usize| *n != through && self.members[*n].server.is_some();
         let others: Vec<_> = (0..self.members.len()).filter(others).collect();
-        eventually("a member that may be removed", async || {
+        eventually("successful member removal", async || {
             let Err(error) = self.ctl(through, &["member", "remove", &hex]) else { return Ok(()) };
             // A member that removes itself may exit before it responds.
             for other in &others {
@@ -270,7 +270,7 @@ impl Growing {
             }
             looks.tick().await;
         }
-        bail!("{} goes on\n{}", self.members[n].name, server.log())
+        bail!("{} is still running\n{}", self.members[n].name, server.log())
     }
 
     /// Returns the running members' client URLs.

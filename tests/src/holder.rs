@@ -32,7 +32,7 @@ impl Holder {
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let mut holder = Self { token: 0, child, stdin, stdout };
         let said = holder.line()?;
-        holder.token = said.parse().with_context(|| format!("the holder says {said:?}"))?;
+        holder.token = said.parse().with_context(|| format!("unexpected holder output {said:?}"))?;
         Ok(holder)
     }
 

@@ -154,7 +154,7 @@ impl Connection {
     pub fn goaway(&mut self) -> Result<GoAway> {
         let payload = self.until(GOAWAY)?.payload;
         let number = |at: usize| -> Result<u32> {
-            let bytes = payload.get(at..at + 4).context("a GOAWAY of eight bytes at least")?;
+            let bytes = payload.get(at..at + 4).context("GOAWAY is shorter than eight bytes")?;
             Ok(u32::from_be_bytes(bytes.try_into()?))
         };
         let text = String::from_utf8(payload.get(8..).unwrap_or_default().to_vec())?;

@@ -49,14 +49,14 @@ pub fn ask<S: Read + Write>(
     let mut lines = Vec::new();
     loop {
         let mut line = String::new();
-        body.read_line(&mut line).with_context(|| format!("a head for {path}"))?;
+        body.read_line(&mut line).with_context(|| format!("reading the headers of {path}"))?;
         match line.trim_end() {
             "" => break,
             line => lines.push(line.to_lowercase()),
         }
     }
     let status = lines.first().and_then(|line| line.split(' ').nth(1)?.parse().ok());
-    let status = status.with_context(|| format!("a status for {path} in {lines:?}"))?;
+    let status = status.with_context(|| format!("no status for {path} in {lines:?}"))?;
     Ok(Answer { status, head: lines.split_off(1), body })
 }
 
@@ -80,7 +80,7 @@ impl<S: Read> Answer<S> {
         match self.body.read_to_string(&mut text) {
             // Go closes TLS connections without `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(text),
-            read => read.map(|_| text).context("an end"),
+            read => read.map(|_| text).context("reading the body"),
         }
     }
 

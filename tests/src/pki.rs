@@ -195,8 +195,8 @@ pub fn get(address: SocketAddr, path: &str, shown: Option<&Issued>) -> Result<(S
     if answer.is_empty() {
         ended?;
     }
-    let server = stream.conn.peer_certificates().and_then(<[_]>::first).context("a certificate")?.clone().into_owned();
-    anyhow::ensure!(answer.starts_with("HTTP/1.1 "), "no answer: {answer:?}");
+    let server = stream.conn.peer_certificates().and_then(<[_]>::first).context("no certificate")?.clone().into_owned();
+    anyhow::ensure!(answer.starts_with("HTTP/1.1 "), "no HTTP response: {answer:?}");
     Ok((answer, server))
 }
 

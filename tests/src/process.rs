@@ -38,7 +38,7 @@ const LOG_TAIL: usize = 60;
 /// Fails if there is no such process.
 pub fn peak_memory_mb(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find(|line| line.starts_with("VmHWM")).context("a field of /proc")?;
+    let line = status.lines().find(|line| line.starts_with("VmHWM")).context("missing field in /proc")?;
     let kb: u64 = line.split_whitespace().nth(1).context("a number")?.parse()?;
     Ok(kb / 1024)
 }
@@ -425,7 +425,7 @@ fn watch_log(
 /// The repository's root.
 #[must_use]
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate stands in the root's folder")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the workspace root")
 }
 
 /// Returns the directory of `etcd`, `etcdctl` and `etcdutl`, built once into the user's cache.
@@ -580,7 +580,7 @@ impl SlowDisk {
         let mut strace = Command::new("strace");
         strace
             .args(["-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p"])
-            .arg(log.context("its log thread")?.file_name());
+            .arg(log.context("no log thread")?.file_name());
         strace.arg(format!("--inject=fdatasync,fsync:delay_exit={}", delay.as_micros())).stderr(Stdio::piped());
         let (mut slow, mut said) = (Self(strace.spawn().context("strace")?), String::new());
         BufReader::new(slow.0.stderr.as_mut().expect("piped")).read_line(&mut said)?;

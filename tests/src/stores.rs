@@ -98,7 +98,7 @@ impl Store {
             if let Some(ended) = self.child.as_mut().and_then(|child| child.try_wait().transpose()).transpose()? {
                 bail!("{:?} ended ({ended})\n{}", self.cloud, self.log());
             }
-            ensure!(begun.elapsed() < START_TIMEOUT, "{:?} does not come\n{}", self.cloud, self.log());
+            ensure!(begun.elapsed() < START_TIMEOUT, "{:?} did not start\n{}", self.cloud, self.log());
             std::thread::yield_now();
         }
         Ok(())

@@ -90,7 +90,7 @@ impl Writers {
         let enough = self.count() + writes;
         crate::cluster::eventually("progress of the writers", async || {
             let now = self.count();
-            ensure!(now >= enough, "{now} writes, {enough} are wanted");
+            ensure!(now >= enough, "{now} of {enough} writes");
             Ok(())
         })
         .await
@@ -129,7 +129,7 @@ impl Writer {
                     client = Some(Client::connect(&urls[at % urls.len()]).await?);
                 }
                 let put = pb::PutRequest { key: key.clone().into(), value: value.clone().into(), ..Default::default() };
-                client.as_mut().expect("it was just made").kv.put(put).await?;
+                client.as_mut().expect("not connected").kv.put(put).await?;
                 Ok::<_, anyhow::Error>(())
             };
             let attempt = tokio::time::timeout(PATIENCE, attempt).await.unwrap_or_else(|_| bail!("no response"));
@@ -171,7 +171,7 @@ impl Acknowledged {
     /// Reports the first missing or wrong value.
     pub async fn check(&self, url: &str, prefix: &str) -> Result<()> {
         let mut end = prefix.as_bytes().to_vec();
-        *end.last_mut().context("a prefix")? += 1;
+        *end.last_mut().context("empty prefix")? += 1;
         let range = pb::RangeRequest {
             key: prefix.to_owned().into(),
             range_end: end.into(),

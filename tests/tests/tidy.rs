@@ -129,7 +129,7 @@ const NOT_IN_CORE: &[&str] =
 /// (file, word, reason)
 const CORE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("server/src/engine/memory.rs", "rand", "the twin of RocksDB draws its crashes from a seed that is handed in"),
-    ("server/src/engine/memory.rs", "rand_chacha", "leader unchanged"),
+    ("server/src/engine/memory.rs", "rand_chacha", "the same"),
     ("server/src/watch/groups.rs", "HashMap", "looked up by key on the hot path, never walked"),
     (
         "server/src/watch/inbox.rs",

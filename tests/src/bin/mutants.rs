@@ -64,7 +64,7 @@ fn main() -> Result<ExitCode> {
         };
         killed += usize::from(why.is_some());
         match why {
-            Some(why) => println!("{:<22} dies in {tried}: {why}", format!("{place}{name}")),
+            Some(why) => println!("{:<22} killed by {tried}: {why}", format!("{place}{name}")),
             None => println!("{:<22} survives {tried}", format!("{place}{name}")),
         }
     }
@@ -76,8 +76,8 @@ fn main() -> Result<ExitCode> {
         dirty = dirty.or(fails(&options, test, None)?);
     }
     match &dirty {
-        Some(why) => println!("without a mutant the same {longest} seeds and tests are not clean: {why}"),
-        None => println!("without a mutant the same {longest} seeds and tests are clean"),
+        Some(why) => println!("the same {longest} seeds and tests fail without a mutant: {why}"),
+        None => println!("the same {longest} seeds and tests pass without a mutant"),
     }
     if let Some(median) = died.get(died.len() / 2) {
         println!("the simulator needed {median} seeds at the median, and {longest} at most");
@@ -96,9 +96,9 @@ fn hunt(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)
         .stderr(Stdio::piped())
         .spawn()
         .context("starting this binary again")?;
-    let errors = child.stderr.take().context("its errors")?;
+    let errors = child.stderr.take().context("stderr is not piped")?;
     let errors = std::thread::spawn(move || reason(BufReader::new(errors).lines().map_while(Result::ok)));
-    let output = BufReader::new(child.stdout.take().context("its output")?);
+    let output = BufReader::new(child.stdout.take().context("stdout is not piped")?);
     let clean = output.lines().map_while(Result::ok).filter(|line| line.starts_with("clean ")).count() as u64;
     let status = child.wait()?;
     let why = errors.join().unwrap_or_default();

@@ -80,13 +80,13 @@ fn main() -> Result<()> {
             None if n % 2 == 0 => Load::Histories,
             None | Some("floods") => Load::Floods,
             Some("histories") => Load::Histories,
-            Some(other) => bail!("no load {other}"),
+            Some(other) => bail!("unknown load {other}"),
         };
         let file_system = match args.file_system.as_deref() {
             None if n % 4 == 3 && has_xfs() => FileSystem::Xfs,
             None | Some("ext4") => FileSystem::Ext4,
             Some("xfs") => FileSystem::Xfs,
-            Some(other) => bail!("no file system {other}"),
+            Some(other) => bail!("unknown file system {other}"),
         };
         let size = args.members.unwrap_or(if n % 3 == 2 { 1 } else { 3 });
         let folder = folder.join(format!("{seed}"));
@@ -134,7 +134,7 @@ async fn play(scenario: &str, folder: &Path, seed: u64) -> Result<()> {
         }
         "failing-one" => full::failing(folder, seed, &[1]).await?,
         "failing-all" => full::failing(folder, seed, &[0, 1, 2]).await?,
-        other => bail!("no scenario {other}"),
+        other => bail!("unknown scenario {other}"),
     };
     println!("{scenario}: {acknowledged} writes were acknowledged, and all of them are there");
     Ok(())

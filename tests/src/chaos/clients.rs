@@ -238,7 +238,7 @@ pub async fn ask(client: &mut Client, call: &Call) -> Result<(i64, Answer), Stat
             let answer = client.kv.delete_range(delete).await?.into_inner();
             let prev = only(answer.prev_kvs).map_err(wrong)?;
             if answer.deleted != i64::from(prev.is_some()) {
-                return Err(wrong(anyhow::anyhow!("deleted {} and showed {prev:?}", answer.deleted)));
+                return Err(wrong(anyhow::anyhow!("deleted {} but returned {prev:?}", answer.deleted)));
             }
             Ok((revision(answer.header), Answer::Delete { prev }))
         }
@@ -262,7 +262,7 @@ pub async fn ask(client: &mut Client, call: &Call) -> Result<(i64, Answer), Stat
 
 /// Fails the run on a malformed response. Treating it as an unknown outcome would hide it.
 fn wrong(error: anyhow::Error) -> Status {
-    panic!("an answer that makes no sense: {error:#}")
+    panic!("invalid response: {error:#}")
 }
 
 fn only(mut kvs: Vec<KeyValue>) -> Result<Option<KeyValue>> {

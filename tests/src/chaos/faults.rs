@@ -94,7 +94,7 @@ fn of_members(means: Means, all: &[usize], leader: usize, rng: &mut impl Rng) ->
             cards.extend(ailments.map(|ailment| Fault::Disk(one, ailment)));
         }
         if means.clocks {
-            cards.push(Fault::Clock(one, *STEPS.choose(rng).expect("there are some")));
+            cards.push(Fault::Clock(one, *STEPS.choose(rng).expect("the list is not empty")));
         }
     }
     cards

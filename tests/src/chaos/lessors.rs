@@ -154,7 +154,7 @@ impl One {
             if let Some(renewed) = self.ask(renewal).await {
                 // A zero TTL means the lease is gone, which is valid only after its deadline.
                 let lives = renewed.ttl > 0;
-                ensure!(lives || Instant::now() >= until, "lease {id:x} was gone when it had to live: {renewed:?}");
+                ensure!(lives || Instant::now() >= until, "lease {id:x} expired early: {renewed:?}");
                 if !lives {
                     return Ok(());
                 }
@@ -181,7 +181,7 @@ impl One {
     async fn looks(&mut self, key: &str, until: Instant) -> Result<bool> {
         let Some(found) = self.read(key).await else { return Ok(true) };
         let in_time = Instant::now() < until;
-        ensure!(found || !in_time, "{key} was gone though its lease was to live for {:?}", until - Instant::now());
+        ensure!(found || !in_time, "{key} was deleted with {:?} left on its lease", until - Instant::now());
         self.leases.alive += usize::from(found && in_time);
         Ok(found)
     }
@@ -233,7 +233,7 @@ impl One {
 }
 
 fn ttl(seconds: i64) -> Result<Duration> {
-    Ok(Duration::from_secs(u64::try_from(seconds).context("a time is positive")?))
+    Ok(Duration::from_secs(u64::try_from(seconds).context("negative TTL")?))
 }
 
 /// Waits until all leased keys have expired.
@@ -241,7 +241,7 @@ fn ttl(seconds: i64) -> Result<Duration> {
 /// # Errors
 /// Fails if keys remain.
 pub async fn gone(cluster: &Cluster) -> Result<()> {
-    eventually("end of all leases", async || {
+    eventually("expiry of all leases", async || {
         let mut client = Client::connect(&cluster.members[0].url()).await?;
         let range = pb::RangeRequest { key: LEASED.into(), range_end: "m".into(), ..Default::default() };
         let kvs = client.kv.range(range).await?.into_inner().kvs;

@@ -176,7 +176,7 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     if plan.kind == Kind::Conclave {
         (0..plan.size).try_for_each(|n| nemesis.cluster.kill(n))?;
         let folders: Vec<_> = nemesis.cluster.members.iter().map(|member| member.data_dir.clone()).collect();
-        strokes.entries = recorded::judge(&founders, &folders, &ops, &seen).context("by the logs of the members")?;
+        strokes.entries = recorded::judge(&founders, &folders, &ops, &seen).context("checking the members' logs")?;
     }
     Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), strokes, leases, slowest_heal, history })
 }
@@ -223,7 +223,7 @@ async fn strike(
         for _ in 0..if rng.random_range(0..3) == 0 { 2 } else { 1 } {
             let leader = leaders.current();
             let fault = deck.deal(plan.means, plan.size, leader, rng);
-            writeln!(log, "{:?} turn {turn}, led by {leader:?}: {fault:?}", chrono::Utc::now())?;
+            writeln!(log, "{:?} step {turn}, leader {leader:?}: {fault:?}", chrono::Utc::now())?;
             // Use a separate RNG: power loss draws once per sector, which must not affect later faults.
             let mut chance = ChaCha8Rng::from_rng(rng);
             nemesis.inflict(&fault, leader, &mut chance).await.with_context(|| format!("turn {turn}, {fault:?}"))?;
@@ -237,9 +237,9 @@ async fn strike(
             faults.reverse();
         }
         for fault in faults {
-            nemesis.undo(&fault).with_context(|| format!("turn {turn}, end of {fault:?}"))?;
+            nemesis.undo(&fault).with_context(|| format!("step {turn}, undoing {fault:?}"))?;
         }
-        writeln!(log, "{:?} turn {turn} is undone", chrono::Utc::now())?;
+        writeln!(log, "{:?} step {turn} undone", chrono::Utc::now())?;
         nemesis.tend().await.with_context(|| format!("turn {turn}"))?;
         if nemesis.strokes.kills >= plan.kills {
             break;

@@ -176,7 +176,7 @@ impl<'a> Nemesis<'a> {
             steps.tick().await;
             self.tend().await?;
             let refused = self.replace(bound).await?;
-            ensure!(Instant::now() < until, "{:?} does not get on: {refused:?}", self.replacement);
+            ensure!(Instant::now() < until, "{:?} makes no progress: {refused:?}", self.replacement);
         }
         // A background I/O error can stop the member at any later write, so restart it now.
         for n in 0..self.machines.len() {
@@ -186,7 +186,7 @@ impl<'a> Nemesis<'a> {
         }
         self.tend().await?;
         let took = verdict::lives(&self.cluster, bound).await?;
-        let cleared = crate::cluster::eventually("end of alarms", async || operator::disarm(&self.cluster, 0).await);
+        let cleared = crate::cluster::eventually("cleared alarms", async || operator::disarm(&self.cluster, 0).await);
         self.strokes.alarms += cleared.await?;
         Ok(took)
     }
@@ -200,7 +200,11 @@ impl<'a> Nemesis<'a> {
             let Some(server) = &mut self.cluster.members[n].server else { continue };
             let Some(status) = server.ended()? else { continue };
             let log = server.log();
-            ensure!(self.had_reason(n, status), "{} ended by itself ({status})\n{log}", self.cluster.members[n].name);
+            ensure!(
+                self.had_reason(n, status),
+                "{} exited unexpectedly ({status})\n{log}",
+                self.cluster.members[n].name
+            );
             self.cluster.members[n].server = None;
         }
         Ok(())
@@ -251,14 +255,14 @@ impl<'a> Nemesis<'a> {
         let Some(mut server) = self.cluster.members[n].server.take() else { return Ok(()) };
         let name = self.cluster.members[n].name.clone();
         server.pause(false)?;
-        let status = server.stop().with_context(|| format!("{name} was asked to end\n{}", server.log()))?;
+        let status = server.stop().with_context(|| format!("cannot stop {name}\n{}", server.log()))?;
         // etcd exits by the signal. So does Conclave until it installs its handlers, which it does before its first log
         // line.
         let may_die = server.kind == Kind::Etcd || server.log().is_empty();
         let as_asked = status.success() || (may_die && status.signal() == Some(Signal::TERM.as_raw()));
         ensure!(
             as_asked || self.had_reason(n, status),
-            "{name} ended with {status} when it was asked to\n{}",
+            "{name} exited with {status} on a stop request\n{}",
             server.log()
         );
         self.strokes.stops += 1;

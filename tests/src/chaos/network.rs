@@ -101,7 +101,7 @@ impl Network {
     /// # Errors
     /// Fails if the kernel rejects the rule.
     pub fn rule(&self, rule: Rule, ways: &[(usize, usize)], on: bool) -> Result<()> {
-        let Self::Namespaces { .. } = self else { bail!("proxies know no rules") };
+        let Self::Namespaces { .. } = self else { bail!("packet rules need network namespaces") };
         let line = |(from, to): &(usize, usize)| {
             let (from, to, odds) = (ADDRESSES[*from], ADDRESSES[*to], "-m statistic --mode random --probability");
             let fate = match rule {
@@ -123,7 +123,7 @@ impl Network {
         let table = format!("*filter\n{}COMMIT\n", ways.iter().map(line).collect::<String>());
         let mut restore = command("iptables-restore -w --noflush").stdin(Stdio::piped()).spawn()?;
         restore.stdin.take().expect("piped").write_all(table.as_bytes())?;
-        ensure!(restore.wait()?.success(), "the kernel does not take\n{table}");
+        ensure!(restore.wait()?.success(), "the kernel rejected these rules:\n{table}");
         Ok(())
     }
 

@@ -31,36 +31,36 @@ const OPTIONAL: bool = true;
 
 strokes! {
     kills: "processes killed";
-    leaders_killed: "kills of leaders";
-    all_killed: "kills of all";
-    away: "members that were away for long";
+    leaders_killed: "leaders killed";
+    all_killed: "full-cluster kills";
+    away: "long member outages";
     stops: "stops";
     pauses: "pauses";
-    leaders_paused: "pauses of leaders";
+    leaders_paused: "leader pauses";
     partitions: "partitions";
-    one_way: "partitions in one direction" if namespaces;
-    leaders_cut_off: "leaders that were cut off" if namespaces;
-    lossy: "networks that lost packets" if namespaces;
-    doubling: "networks that doubled packets" if shaping;
-    overtaken: "packets that were held back behind a later one" if shaping;
+    one_way: "one-way partitions" if namespaces;
+    leaders_cut_off: "leaders isolated" if namespaces;
+    lossy: "periods of packet loss" if namespaces;
+    doubling: "periods of packet duplication" if shaping;
+    overtaken: "packets reordered" if shaping;
     slow_disks: "slow disks" if disks;
     failing_disks: "disks that failed" if disks;
     full_disks: "full disks" if disks;
-    stopped_by_disks: "members that stopped for their disk, and said so" if disks;
-    alarms: "alarms of full disks that were cleared", OPTIONAL;
-    power_cuts: "disks that lost what was not synced" if disks;
-    clock_steps: "steps of wall clocks" if clocks;
-    misdated: "lines that were logged by such a clock" if clocks;
-    transfers: "transfers of leadership";
-    member_changes: "changes of the membership" if namespaces;
+    stopped_by_disks: "members that exited with a disk error" if disks;
+    alarms: "disk space alarms cleared", OPTIONAL;
+    power_cuts: "disks that lost unsynced data" if disks;
+    clock_steps: "wall clock steps" if clocks;
+    misdated: "log lines with a stepped clock" if clocks;
+    transfers: "leadership transfers";
+    member_changes: "membership changes" if namespaces;
     rolls: "rolling restarts";
-    upgrades: "members that went on with the newer program, or the older", OPTIONAL;
-    leader_changes: "changes of leaders";
-    resumed: "watches that went on elsewhere";
-    archives: "archives that took the place of a state", OPTIONAL;
+    upgrades: "member upgrades and rollbacks", OPTIONAL;
+    leader_changes: "leader changes";
+    resumed: "watches resumed on another member";
+    archives: "snapshots installed", OPTIONAL;
     compactions: "compactions";
-    windows: "windows of histories that were judged again, without revisions";
-    entries: "entries of real logs that the simulator's invariants judged", OPTIONAL;
+    windows: "history windows rechecked without revisions";
+    entries: "real log entries checked against the simulator's invariants", OPTIONAL;
 }
 
 /// Results of one or more rounds.
@@ -88,16 +88,16 @@ impl Report {
     fn rows(&self, means: Means) -> impl Iterator<Item = (&'static str, usize, bool)> {
         let Self { leases, history, .. } = self;
         let of_clients = [
-            ("renewals of leases", leases.renewed),
-            ("keys whose lease had to live", leases.alive),
+            ("lease renewals", leases.renewed),
+            ("keys with a live lease", leases.alive),
             ("keys whose lease was revoked", leases.revoked),
-            ("keys whose lease ran out", leases.expired),
+            ("keys whose lease expired", leases.expired),
             ("answers", history.done),
-            ("requests without an answer", history.unknown),
-            ("requests without an answer that took effect", history.unknown_effective),
+            ("requests without a response", history.unknown),
+            ("requests without a response that took effect", history.unknown_effective),
             ("transactions that failed", history.txns_failed),
             ("reads", history.reads),
-            ("serializable reads that were behind", history.reads_behind),
+            ("stale serializable reads", history.reads_behind),
         ];
         self.strokes.rows(means).into_iter().chain(of_clients.map(|(text, times)| (text, times, true)))
     }
@@ -113,6 +113,6 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.rows(Means::default()).try_for_each(|(text, times, _)| writeln!(f, "{times:>10} {text}"))?;
-        write!(f, "{:>10} rounds; after each all members answered within {:.1?}", self.rounds, self.slowest_heal)
+        write!(f, "{:>10} rounds; all members responded within {:.1?} after each", self.rounds, self.slowest_heal)
     }
 }

@@ -22,7 +22,9 @@ pub async fn lives(cluster: &Cluster, bound: Duration) -> Result<Duration> {
     for member in &cluster.members {
         let log = || member.server.as_ref().map(crate::process::Server::log).unwrap_or_default();
         let answered = tokio::time::timeout_at(until, answers(&member.url())).await;
-        answered.with_context(|| format!("{} answers nothing {bound:?} after the heal\n{}", member.name, log()))??;
+        answered.with_context(|| {
+            format!("{} did not respond within {bound:?} after the faults ended\n{}", member.name, log())
+        })??;
     }
     Ok(healed.elapsed())
 }
@@ -67,7 +69,7 @@ pub async fn judge(
 ) -> Result<Summary> {
     let inside = |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= last);
     let upto = |events: &[Event]| events.partition_point(inside);
-    let first = seen.first().context("there are watchers")?;
+    let first = seen.first().context("no watchers")?;
     let events = &first[..upto(first)];
     let truth = Truth::new(events).map_err(|why| anyhow::anyhow!("the watcher: {why}"))?;
     ensure!(truth.last() == last, "the watcher saw revisions up to {}, not {last}", truth.last());
@@ -77,7 +79,7 @@ pub async fn judge(
     for member in &cluster.members {
         let url = member.url();
         let name = &member.name;
-        eventually("a member that has caught up", async || {
+        eventually("caught-up member", async || {
             let mut client = Client::connect(&url).await?;
             let range = pb::RangeRequest { key: "last".into(), serializable: true, ..Default::default() };
             let revision = client.kv.range(range).await?.into_inner().header.context("missing header")?.revision;
@@ -87,12 +89,12 @@ pub async fn judge(
         .await?;
         let told = watchers::everything(&url, compacted + 1, last).await?;
         let before = events.partition_point(|event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted));
-        same(&events[before..], &told).with_context(|| format!("the watcher and a watch of {name} now"))?;
+        same(&events[before..], &told).with_context(|| format!("comparing the watcher with a new watch on {name}"))?;
         let all = Call::Read { from: "\0".into(), to: "\0".into(), linearizable: false, at: last };
         let (_, Answer::Read { kvs }) = clients::ask(&mut Client::connect(&url).await?, &all).await? else {
             unreachable!("a read")
         };
-        ensure!(kvs.iter().eq(truth.all(last)), "{name} holds other keys than its events made");
+        ensure!(kvs.iter().eq(truth.all(last)), "the keys on {name} do not match its events");
     }
     same_hashes(cluster, last).await?;
     ops.extend(lessors::deletes(events, ops.len()));

@@ -111,7 +111,7 @@ async fn live(urls: Vec<String>, n: usize, mut rng: ChaCha8Rng, shared: Arc<Shar
             at = rng.random_range(0..urls.len());
             late.tick().await;
             if shared.until.load(SeqCst) < i64::MAX {
-                left = left.checked_sub(SILENCE.as_secs()).context("a watcher does not get to the end")?;
+                left = left.checked_sub(SILENCE.as_secs()).context("a watcher did not reach the last revision")?;
             }
         }
     }
@@ -149,13 +149,10 @@ async fn follow(
         }
         let revision = response.header.context("missing header")?.revision;
         for (n, event) in response.events.into_iter().enumerate() {
-            let made = event.kv.as_ref().context("an event has a key-value")?.mod_revision;
+            let made = event.kv.as_ref().context("event without a key-value")?.mod_revision;
             let (before, split) = (last(seen), n == 0);
-            ensure!(
-                made > before || (made == before && !split),
-                "revision {made} came after {before}, or in two pieces"
-            );
-            ensure!(made <= revision, "an event of {made} under a header of {revision}");
+            ensure!(made > before || (made == before && !split), "revision {made} came after {before}, or was split");
+            ensure!(made <= revision, "an event at revision {made} has header revision {revision}");
             seen.push(event);
         }
         note(last(seen));
@@ -170,6 +167,6 @@ async fn follow(
 pub async fn everything(url: &str, first: i64, revision: i64) -> Result<Vec<Event>> {
     let (mut seen, until) = (Vec::new(), AtomicI64::new(revision));
     follow(&Client::connect(url).await?, &mut seen, first, PATIENCE, &until, &|_| ()).await?;
-    ensure!(last(&seen) == revision, "{url} told of revision {}, not of {revision}", last(&seen));
+    ensure!(last(&seen) == revision, "{url} reported revision {}, expected {revision}", last(&seen));
     Ok(seen)
 }

@@ -101,7 +101,7 @@ impl Pair {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let printed = self.tools[tool].run(&words, case.stdin).with_context(|| case.line)?;
         if case.line.starts_with("lease grant") && self.leases[tool].is_empty() && printed.success {
-            let id = printed.out.split(' ').nth(1).context("the lease's id")?.to_owned();
+            let id = printed.out.split(' ').nth(1).context("missing lease ID")?.to_owned();
             self.tools[tool].name_lease(i64::from_str_radix(&id, 16)?);
             self.leases[tool] = id;
         }
@@ -164,7 +164,7 @@ pub fn document(rows: &[Row]) -> String {
         if row.case.section != section {
             section = row.case.section;
             write!(out, "\n### {section}\n\n| line | forms | against etcd | against Conclave |\n|---|---|---|---|\n")
-                .expect("a string takes all");
+                .expect("writing to a string cannot fail");
         }
         let line = row.case.line.replace('|', "\\|");
         let stdin = if row.case.stdin.is_empty() { "" } else { " (reads the standard input)" };

@@ -105,7 +105,7 @@ pub(super) async fn call(client: &mut Client, op: &Op) -> Reply {
         Op::BadClientVersion(r) => {
             let mut request = Request::new(r);
             let version =
-                AsciiMetadataValue::try_from(&b"\xc3\x28"[..]).expect("bytes above 0x7f may stand in a header");
+                AsciiMetadataValue::try_from(&b"\xc3\x28"[..]).expect("header values may contain bytes above 0x7f");
             request.metadata_mut().insert("client-api-version", version);
             reply!(Put, client.kv.put(request))
         }

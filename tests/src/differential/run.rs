@@ -191,7 +191,7 @@ pub async fn run(config: &Config) -> Result<Summary> {
     if config.complete {
         let missing = pair.coverage.missing();
         if !missing.is_empty() {
-            bail!("seed {}: {} operations never met: {}", config.seed, config.ops, missing.join(", "));
+            bail!("seed {}: {} operations did not cover: {}", config.seed, config.ops, missing.join(", "));
         }
     }
     let seconds = started.elapsed().as_secs_f64();

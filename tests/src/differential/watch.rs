@@ -77,7 +77,7 @@ impl Side {
             self.creating = Some(create.clone());
         }
         let request = pb::WatchRequest { request_union: Some(request) };
-        in_time("room for a watch request", self.requests.send(request)).await??;
+        in_time("capacity for a watch request", self.requests.send(request)).await??;
         Ok(())
     }
 
@@ -100,14 +100,16 @@ impl Side {
         neutral(&mut response.header);
         if response.created {
             let request = self.creating.take();
-            ensure!(request.is_some(), "a watcher was created that nobody asked for: {response:?}");
+            ensure!(request.is_some(), "unrequested watcher created: {response:?}");
             if !response.canceled {
                 let log = Log { request: request.unwrap_or_default(), ..Log::default() };
                 self.logs.insert(response.watch_id, log);
             }
             self.created.push(response);
         } else if response.canceled {
-            let Some(log) = self.logs.get_mut(&response.watch_id) else { bail!("cancel of no watcher: {response:?}") };
+            let Some(log) = self.logs.get_mut(&response.watch_id) else {
+                bail!("cancel for an unknown watcher: {response:?}")
+            };
             ensure!(log.canceled.is_none(), "canceled twice: {response:?}");
             log.canceled = Some(response);
         } else if response.events.is_empty() {
@@ -123,8 +125,10 @@ impl Side {
             self.progress.push(response);
             return Ok(());
         }
-        let Some(log) = self.logs.get_mut(&response.watch_id) else { bail!("progress of no watcher: {response:?}") };
-        ensure!(log.request.progress_notify, "progress that nobody asked for: {response:?}");
+        let Some(log) = self.logs.get_mut(&response.watch_id) else {
+            bail!("progress for an unknown watcher: {response:?}")
+        };
+        ensure!(log.request.progress_notify, "unrequested progress: {response:?}");
         ensure!(revision >= log.last, "progress below an event that was sent: {response:?}");
         ensure!(revision >= log.request.start_revision, "progress before the watcher's start: {response:?}");
         log.progress = revision;
@@ -134,9 +138,9 @@ impl Side {
 
     fn take_events(&mut self, response: pb::WatchResponse, revision: i64) -> Result<()> {
         let id = response.watch_id;
-        let Some(log) = self.logs.get_mut(&id) else { bail!("events of no watcher: {response:?}") };
+        let Some(log) = self.logs.get_mut(&id) else { bail!("events for an unknown watcher: {response:?}") };
         ensure!(log.canceled.is_none(), "events after a cancel: {response:?}");
-        ensure!(log.request.fragment || !response.fragment, "a fragment that nobody asked for (watch {id})");
+        ensure!(log.request.fragment || !response.fragment, "unrequested fragment (watch {id})");
         let mods = || response.events.iter().map(|e| e.kv.as_ref().map_or(0, |kv| kv.mod_revision));
         ensure!(
             mods().is_sorted(),

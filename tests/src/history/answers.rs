@@ -14,7 +14,7 @@ type Verdict = Result<(), String>;
 pub(super) fn judge(n: usize, op: &Op, truth: &Truth, authors: &mut Authors) -> Verdict {
     if let Outcome::Done { revision, .. } = op.outcome {
         must((1..=truth.last()).contains(&revision), || {
-            format!("it was answered at {revision}, which does not exist")
+            format!("the response has revision {revision}, which does not exist")
         })?;
     }
     match &op.call {
@@ -29,21 +29,21 @@ pub(super) fn judge(n: usize, op: &Op, truth: &Truth, authors: &mut Authors) -> 
                     must(made == Some(*revision), || format!("its value was put at {made:?}"))?;
                     same(prev.as_ref(), truth.at(key, revision - 1))
                 }
-                Outcome::Done { .. } => Err("another kind of answer".to_owned()),
+                Outcome::Done { .. } => Err("wrong response type".to_owned()),
                 Outcome::Refused | Outcome::Unknown => Ok(()),
             }
         }
         Call::Delete { key } => match &op.outcome {
             Outcome::Done { revision, answer: Answer::Delete { prev: Some(prev) }, .. } => {
                 let alone = matches!(truth.changes(*revision), [(deleted, None)] if deleted == key);
-                must(alone, || format!("at {revision} happened {:?}", truth.changes(*revision)))?;
+                must(alone, || format!("revision {revision} has the changes {:?}", truth.changes(*revision)))?;
                 same(Some(prev), truth.at(key, revision - 1))?;
                 authors.claim(*revision, n)
             }
             Outcome::Done { revision, answer: Answer::Delete { prev: None }, .. } => {
                 same(None, truth.at(key, *revision))
             }
-            Outcome::Done { .. } => Err("another kind of answer".to_owned()),
+            Outcome::Done { .. } => Err("wrong response type".to_owned()),
             Outcome::Refused | Outcome::Unknown => Ok(()),
         },
         Call::Txn(txn) => judge_txn(n, op, txn, truth, authors),
@@ -52,9 +52,9 @@ pub(super) fn judge(n: usize, op: &Op, truth: &Truth, authors: &mut Authors) -> 
                 let at = if *at == 0 { *revision } else { *at };
                 must(at <= *revision, || format!("it read at {at} when the store was at {revision}"))?;
                 let expected = truth.read(from, to, at);
-                must(kvs.iter().eq(expected.iter().copied()), || format!("at {at} there is {expected:?}"))
+                must(kvs.iter().eq(expected.iter().copied()), || format!("expected {expected:?} at revision {at}"))
             }
-            Outcome::Done { .. } => Err("another kind of answer".to_owned()),
+            Outcome::Done { .. } => Err("wrong response type".to_owned()),
             Outcome::Refused | Outcome::Unknown => Ok(()),
         },
     }
@@ -63,14 +63,14 @@ pub(super) fn judge(n: usize, op: &Op, truth: &Truth, authors: &mut Authors) -> 
 /// Returns the revision of a write. Fails if a rejected write took effect.
 fn made(op: &Op, put: Option<i64>) -> Result<Option<i64>, String> {
     if let (Outcome::Refused, Some(put)) = (&op.outcome, put) {
-        return Err(format!("it was refused, and executed at {put}"));
+        return Err(format!("it was rejected but executed at {put}"));
     }
     Ok(put)
 }
 
 fn put_is_alone(key: &Bytes, value: &Bytes, made: i64, truth: &Truth) -> Verdict {
     let alone = matches!(truth.changes(made), [(put, Some(kv))] if put == key && kv.value == *value);
-    must(alone, || format!("at {made} happened {:?}", truth.changes(made)))
+    must(alone, || format!("revision {made} has the changes {:?}", truth.changes(made)))
 }
 
 fn judge_txn(n: usize, op: &Op, txn: &Txn, truth: &Truth, authors: &mut Authors) -> Verdict {
@@ -79,7 +79,7 @@ fn judge_txn(n: usize, op: &Op, txn: &Txn, truth: &Truth, authors: &mut Authors)
     if let Some(made) = made {
         let before = mod_revision(truth.at(&txn.key, made - 1));
         must(before == txn.mod_revision, || {
-            format!("it executed at {made}, but {} was not to be: {before}", txn.mod_revision)
+            format!("it executed at {made}, but required mod revision {} and the key had {before}", txn.mod_revision)
         })?;
         txn_is_whole(txn, made, truth)?;
         authors.claim(made, n)?;
@@ -89,12 +89,14 @@ fn judge_txn(n: usize, op: &Op, txn: &Txn, truth: &Truth, authors: &mut Authors)
             must(made == Some(*revision), || format!("its values were put at {made:?}"))
         }
         Outcome::Done { revision, answer: Answer::Txn { succeeded: false, found }, .. } => {
-            must(made.is_none(), || format!("it said that it failed, and executed at {made:?}"))?;
+            must(made.is_none(), || format!("it reported failure but executed at {made:?}"))?;
             let now = truth.at(&txn.key, *revision);
-            must(mod_revision(now) != txn.mod_revision, || format!("it failed, but {now:?} is what it asked for"))?;
+            must(mod_revision(now) != txn.mod_revision, || {
+                format!("it failed although {now:?} satisfies its compare")
+            })?;
             same(found.as_ref(), now)
         }
-        Outcome::Done { .. } => Err("another kind of answer".to_owned()),
+        Outcome::Done { .. } => Err("wrong response type".to_owned()),
         Outcome::Refused | Outcome::Unknown => Ok(()),
     }
 }
@@ -107,7 +109,7 @@ fn txn_is_whole(txn: &Txn, made: i64, truth: &Truth) -> Verdict {
     let expected: Vec<_> = puts.chain(delete).collect();
     let found: Vec<_> =
         truth.changes(made).iter().map(|(key, after)| (key, after.as_ref().map(|kv| &kv.value))).collect();
-    must(found == expected, || format!("at {made} happened {found:?}, not {expected:?}"))
+    must(found == expected, || format!("revision {made} has {found:?}, expected {expected:?}"))
 }
 
 fn mod_revision(kv: Option<&KeyValue>) -> i64 {
@@ -115,5 +117,5 @@ fn mod_revision(kv: Option<&KeyValue>) -> i64 {
 }
 
 fn same(told: Option<&KeyValue>, so: Option<&KeyValue>) -> Verdict {
-    must(told == so, || format!("there was {so:?}"))
+    must(told == so, || format!("expected {so:?}"))
 }

@@ -56,7 +56,7 @@ impl Authors {
             let changes = truth.changes(revision);
             let deletes = changes.iter().all(|(_, after)| after.is_none());
             must(deletes && (changes.len() == 1 || changes.iter().all(is_leased)), || {
-                format!("nobody asked for revision {revision}: {changes:?}")
+                format!("no request explains revision {revision}: {changes:?}")
             })?;
             for (key, _) in changes {
                 let candidate = lost.get_mut(key).and_then(|calls| calls.pop_if(|(called, _)| *called <= seen[place]));

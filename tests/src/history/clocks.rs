@@ -8,7 +8,7 @@ pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
     for (n, revision) in authors.iter().zip(2..) {
         let (op, floor) = (&ops[*n], floors[*n]);
         if revision <= floor {
-            return Err(format!("{floor} was answered before this was called, which made {revision}: {op:?}"));
+            return Err(format!("revision {floor} was returned before this call, which created {revision}: {op:?}"));
         }
     }
     let known = known_from(ops, authors);
@@ -17,13 +17,13 @@ pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
         let Outcome::Done { returned, revision, .. } = op.outcome else { continue };
         if revision < floors[n] {
             if is_strong(op) {
-                return Err(format!("{} was answered before this was called, stale: {op:?}", floors[n]));
+                return Err(format!("stale read: revision {} was returned before this call: {op:?}", floors[n]));
             }
             behind += 1;
         }
         let place = usize::try_from(revision - 2).ok();
         if place.is_some_and(|place| known[place] > returned) {
-            return Err(format!("it returned before all of revision {revision} was called: {op:?}"));
+            return Err(format!("it returned before all requests up to revision {revision} were sent: {op:?}"));
         }
     }
     Ok(behind)

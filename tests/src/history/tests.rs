@@ -82,7 +82,7 @@ fn gone_together(prefix: &str) -> Valid {
 
 #[test]
 fn only_leased_keys_may_vanish_without_a_request() {
-    judge(&gone_together(LEASED)).expect("two leases ran out");
-    let why = judge(&gone_together("k/")).expect_err("nobody deletes two such keys");
-    assert!(why.starts_with("nobody asked for revision 4"), "{why}");
+    judge(&gone_together(LEASED)).expect("two leases expired");
+    let why = judge(&gone_together("k/")).expect_err("no request deletes both keys");
+    assert!(why.starts_with("no request explains revision 4"), "{why}");
 }

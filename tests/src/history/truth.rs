@@ -39,19 +39,19 @@ impl Truth {
         let (made, last) = (kv.mod_revision, self.last());
         must(made == last + 1 || (made == last && made > FRESH), || format!("revision {made} comes after {last}"))?;
         let may_lease = kv.key.starts_with(super::LEASED.as_bytes());
-        must(kv.lease == 0 || may_lease, || "a lease, which nobody attaches".to_owned())?;
+        must(kv.lease == 0 || may_lease, || "unexpected lease".to_owned())?;
         let before = self.at(&kv.key, made).cloned();
         if let Some(prev) = &event.prev_kv {
             must(before.as_ref() == Some(prev), || format!("the pre-image is {before:?}"))?;
         }
         let deleted = event.r#type() == EventType::Delete;
         let after = if deleted {
-            must(before.is_some(), || "a delete of what does not exist".to_owned())?;
+            must(before.is_some(), || "delete of a missing key".to_owned())?;
             None
         } else {
             let (create, version) = before.map_or((made, 1), |b| (b.create_revision, b.version + 1));
             must((kv.create_revision, kv.version) == (create, version), || {
-                format!("create revision {create} and version {version} would follow")
+                format!("expected create revision {create} and version {version}")
             })?;
             if let Some((first, key)) = self.values.insert(kv.value.clone(), (made, kv.key.clone())) {
                 return Err(format!("its value was put at {first} already, into {key:?}: executed twice"));

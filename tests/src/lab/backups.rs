@@ -35,10 +35,10 @@ async fn take(subject: &Subject, backups: &Api<ConclaveBackup>, meta: &Value) ->
         "apiVersion": "conclave.dev/v1alpha1", "kind": "ConclaveBackup", "metadata": meta, "spec": spec,
     }))?;
     backups.create(&PostParams::default(), &asked).await?;
-    let name = asked.metadata.name.context("a backup has a name")?;
+    let name = asked.metadata.name.context("the backup has no name")?;
     let status = async || backups.get(&name).await.ok()?.status.filter(|status| status.phase.is_over());
     subject.until("to be backed up", BOUND, async |_| status().await.map(drop)).await?;
-    let status = status().await.context("it is over")?;
+    let status = status().await.context("the backup has not finished")?;
     ensure!(status.phase == BackupPhase::Succeeded, "{status:?}");
     Ok(status)
 }
@@ -75,7 +75,7 @@ pub(super) async fn schedule(client: &Client, namespace: &str, subject: &Subject
         })
         .await?;
     schedules.delete("minutely", &DeleteParams::default()).await?;
-    println!("{:>6.1} s  two backups by hand, and one by a schedule", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  two manual backups and a scheduled one", began.elapsed().as_secs_f32());
     Ok(())
 }
 
@@ -87,7 +87,7 @@ pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
     // Lab clients have no certificates. The chart tests cover backups with TLS.
     let spec = |more: Value| {
         let mut spec = json!({ "version": env!("CARGO_PKG_VERSION"), "tls": { "mode": "Disabled" } });
-        spec.as_object_mut().expect("it is one").extend(more.as_object().cloned().unwrap_or_default());
+        spec.as_object_mut().expect("the spec is an object").extend(more.as_object().cloned().unwrap_or_default());
         spec
     };
     let old = Subject::new(client, namespace, "ledger");
@@ -95,7 +95,7 @@ pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
     old.settled(BOUND).await?;
     let put = pb::PutRequest { key: "kept".into(), value: "by all".into(), ..Default::default() };
     let put = Etcd::connect(&old.url().await?).await?.kv.put(put).await?.into_inner();
-    let revision = put.header.context("an answer has a header")?.revision;
+    let revision = put.header.context("missing header")?.revision;
 
     let began = Instant::now();
     disk(&old, "backups").await?;
@@ -111,20 +111,22 @@ pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
     let from = |claim: &str| json!({ "restore": { "place": { "claim": claim } } });
     new.create(spec(json!({ "bootstrap": from("backups") }))).await?;
     new.settled(BOUND).await?;
-    new.until("to be alone", BOUND, async |_| old.claims.list(&disks).await.ok()?.items.is_empty().then_some(()))
-        .await?;
+    new.until("to see the old disks deleted", BOUND, async |_| {
+        old.claims.list(&disks).await.ok()?.items.is_empty().then_some(())
+    })
+    .await?;
     reads(&new.url().await?, false).await?;
     let range = pb::RangeRequest { key: "kept".into(), ..Default::default() };
     let answer = Etcd::connect(&new.url().await?).await?.kv.range(range).await?.into_inner();
-    let now = answer.header.context("an answer has a header")?.revision;
-    ensure!(now >= revision + BUMP, "revision {now} may mean something else to who knew the old cluster");
-    println!("{:>6.1} s  another three begin with it", began.elapsed().as_secs_f32());
+    let now = answer.header.context("missing header")?.revision;
+    ensure!(now >= revision + BUMP, "revision {now} could collide with a revision of the old cluster");
+    println!("{:>6.1} s  three new members restored from it", began.elapsed().as_secs_f32());
 
     disk(&old, "nothing").await?;
     let empty = Subject::new(client, namespace, "empty");
     empty.create(spec(json!({ "bootstrap": from("nothing") }))).await?;
     empty
-        .until("to say that there is no backup", BOUND, async |cluster| {
+        .until("to report the missing backup", BOUND, async |cluster| {
             let said = &cluster.status.as_ref()?.conditions;
             let failed = said.iter().find(|one| one.type_ == "Available" && one.reason == "BootstrapFailed")?;
             failed.message.contains("holds no backup").then_some(())

@@ -64,17 +64,17 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
         looks.tick().await;
     }
     let since = writes(&log(state)?).split_off(writes(&before).len());
-    ensure!(since.is_empty(), "written about a cluster at rest: {since:?}");
+    ensure!(since.is_empty(), "writes for an idle cluster: {since:?}");
 
     let task = Task::RotateAuthority(RotateAuthority { client_seconds: 10 });
     let rotated = subject.order("another-authority", task, BOUND).await?;
-    ensure!(rotated == Phase::Succeeded, "the exchange of authorities is {rotated:?}");
+    ensure!(rotated == Phase::Succeeded, "the CA rotation is {rotated:?}");
     helm(&["test", "books", "--namespace", "shop"])?;
     let needless = subject.recover("nobody-is-lost", "books-1").await?;
-    ensure!(needless == Phase::Rejected, "a majority answers, and the recovery is {needless:?}");
+    ensure!(needless == Phase::Rejected, "a majority is available, but the recovery is {needless:?}");
     subject.ask("forget", Task::Compact(Compact { revision: None }), Some(0)).await?;
     subject
-        .until("to forget what is over", BOUND, async |_| {
+        .until("to delete finished operations", BOUND, async |_| {
             subject.operations.get_opt("forget").await.ok()?.is_none().then_some(())
         })
         .await?;
@@ -97,7 +97,7 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     helm(&["uninstall", "books", "--namespace", "shop"])?;
     let disks = ListParams::default().labels("conclave.dev/cluster=books");
     while !subject.claims.list(&disks).await?.items.is_empty() {
-        ensure!(began.elapsed() < 2 * BOUND, "disks stay that were to be deleted");
+        ensure!(began.elapsed() < 2 * BOUND, "the disks were not deleted");
         looks.tick().await;
     }
     rights(client, state).await?;
@@ -118,8 +118,8 @@ async fn resize(subject: &Subject) -> Result<()> {
     subject.settled(BOUND).await?;
     let after = pods().await?;
     let same = before.iter().zip(&after).all(|((before, old), (after, new))| before == after && old != new);
-    ensure!(same, "exchanged, or left as they were: {after:?}");
-    println!("        other resources for {} members in place", after.len());
+    ensure!(same, "Pods were replaced or not resized: {after:?}");
+    println!("        resized {} members in place", after.len());
     Ok(())
 }
 
@@ -174,14 +174,14 @@ async fn rights(client: &Client, state: &Path) -> Result<()> {
     let lease: Api<Role> = Api::namespaced(client.clone(), OPERATOR);
     granted.extend(spelled_out(lease.get("conclave-operator-lease").await?.rules)?);
     let unused: Vec<_> = granted.difference(&used).collect();
-    ensure!(unused.is_empty(), "granted, and used by nothing that was tried: {unused:?}");
-    println!("        {} rights, each of them used", granted.len());
+    ensure!(unused.is_empty(), "permissions granted but never used: {unused:?}");
+    println!("        {} permissions, all used", granted.len());
     Ok(())
 }
 
 fn spelled_out(rules: Option<Vec<PolicyRule>>) -> Result<BTreeSet<Right>> {
     let mut rights = BTreeSet::new();
-    for rule in rules.context("a role has rules")? {
+    for rule in rules.context("the role has no rules")? {
         for group in rule.api_groups.iter().flatten() {
             for resource in rule.resources.iter().flatten() {
                 rights.extend(rule.verbs.iter().map(|verb| (group.clone(), resource.clone(), verb.clone())));

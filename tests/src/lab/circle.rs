@@ -38,16 +38,16 @@ pub async fn close(store: &Subject) -> Result<()> {
         let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name } });
         // Apply is idempotent, so retrying after an unknown outcome is safe.
         let written = async || Ok(maps.patch(&name, &PatchParams::apply("lab"), &Patch::Apply(&map)).await?);
-        let seen = eventually("object that is written", written).await;
-        seen.with_context(|| format!("{name}; the API server said last:\n{}", plane.log("kube-apiserver")))?;
+        let seen = eventually("successful object write", written).await;
+        seen.with_context(|| format!("{name}; last API server log lines:\n{}", plane.log("kube-apiserver")))?;
         expected.insert(name);
     }
-    eventually("look at the cache", async || looks(&client).await).await?;
+    eventually("cache consistency check", async || looks(&client).await).await?;
     let listed = maps.list(&ListParams::default()).await?.items;
     let names: BTreeSet<_> =
         listed.iter().map(ResourceExt::name_any).filter(|name| name.starts_with("object-")).collect();
     ensure!(names == expected, "{} objects are there, {} were written", names.len(), expected.len());
     plane.still_runs()?;
-    println!("{:>6.1} s  a Kubernetes that stores in this cluster", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  a Kubernetes API server backed by this cluster", began.elapsed().as_secs_f32());
     Ok(())
 }

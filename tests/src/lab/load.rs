@@ -56,9 +56,9 @@ impl Load {
         let watchers = self.watchers;
         let (seen, _) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
         let events = &seen[0];
-        ensure!(seen.iter().all(|seen| seen == events), "two watchers saw different things");
+        ensure!(seen.iter().all(|seen| seen == events), "two watchers saw different events");
         let told: Vec<Event> = watchers::everything(&self.url, 1, last).await?;
-        ensure!(told == *events, "the cluster tells another past now than the watchers saw");
+        ensure!(told == *events, "the cluster's history differs from the events that the watchers saw");
         let truth = Truth::new(events).map_err(|why| anyhow::anyhow!("the watcher: {why}"))?;
         let history = check(&ops, &truth).map_err(|why| anyhow::anyhow!("the history: {why}"))?;
         ensure!(history.writes > 0 && history.reads > 0, "nothing happened: {history:?}");
@@ -78,11 +78,11 @@ fn returned(op: &Op) -> Option<u64> {
 }
 
 async fn last_write(url: &str, zero: Instant) -> Result<(Op, i64)> {
-    eventually("answer to the last write", async || {
+    eventually("response to the last write", async || {
         let called = clients::now(zero);
         let call = Call::Put { key: "last".into(), value: format!("at {called}").into() };
         let (revision, answer) = clients::ask(&mut Client::connect(url).await?, &call).await?;
-        ensure!(matches!(answer, Answer::Put { prev: None }), "an earlier try has arrived: {answer:?}");
+        ensure!(matches!(answer, Answer::Put { prev: None }), "an earlier attempt was applied: {answer:?}");
         let outcome = Outcome::Done { returned: clients::now(zero), revision, answer };
         Ok((Op { client: CLIENTS, member: 0, called, call, outcome }, revision))
     })
@@ -99,7 +99,7 @@ impl Seen {
         let (from, to) = (nanos(from), nanos(to));
         let within = self.answers.iter().copied().filter(|at| (from..to).contains(at));
         let times: Vec<_> = std::iter::once(from).chain(within).chain(std::iter::once(to)).collect();
-        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().context("two moments")?;
+        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().context("fewer than two samples")?;
         Ok(Duration::from_nanos(longest))
     }
 }

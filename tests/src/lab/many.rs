@@ -77,7 +77,7 @@ pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<(
     let operator = process(|arguments| arguments.starts_with(&[b"conclave-operator", b"run"]))?;
     let memory = peak_memory_mb(operator)?;
     println!("        the operator has {memory} MB, and wrote {written} times within {REST:?} of rest");
-    ensure!(written == 0, "nothing changed, and something was written");
+    ensure!(written == 0, "the operator wrote although nothing changed");
     ensure!(memory <= MOST_MEMORY_MB, "more than {MOST_MEMORY_MB} MB");
     Ok(())
 }
@@ -122,7 +122,8 @@ impl StandIns {
         self.count += 1;
         let [high, low] = self.count.to_be_bytes();
         let address = Ipv4Addr::new(NETWORK[0], NETWORK[1], high, low).to_string();
-        let container = pod.spec.as_ref().and_then(|spec| spec.containers.first()).context("a Pod has a container")?;
+        let container =
+            pod.spec.as_ref().and_then(|spec| spec.containers.first()).context("the Pod has no container")?;
         let folder = self.folder.join(pod.name_any());
         fs::create_dir_all(&folder)?;
         let arguments = container.args.iter().flatten().map(|argument| match argument.strip_prefix(DATA_DIR) {

@@ -41,16 +41,13 @@ pub async fn are_said(client: &Client) -> Result<()> {
         wrong.push((subject, word));
     }
     for (subject, word) in &wrong {
-        let is_said = subject.until("to say what is wrong", BOUND, async |cluster| {
+        let is_said = subject.until("to report the problem", BOUND, async |cluster| {
             let said = &cluster.status.as_ref()?.conditions;
             said.iter().any(|one| one.message.contains(word)).then_some(())
         });
         is_said.await?;
         subject.clusters.delete(&subject.name, &DeleteParams::default()).await?;
     }
-    println!(
-        "{:>6.1} s  a quota, a storage class and secrets that keep clusters from beginning",
-        began.elapsed().as_secs_f32()
-    );
+    println!("{:>6.1} s  clusters blocked by a quota, a storage class and Secrets", began.elapsed().as_secs_f32());
     Ok(())
 }

@@ -95,7 +95,7 @@ impl Life {
         let mut fate = || rng.as_mut().map(|rng| (rng.random_range(1..=6), rng.random_range(100..4_000)));
         let (mut end, mut begun) = (fate(), Instant::now());
         while until.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
-            ensure!(child.try_wait()?.is_none(), "it has ended by itself");
+            ensure!(child.try_wait()?.is_none(), "the operator exited unexpectedly");
             let Some((writes, ms)) = &mut end else { continue };
             *writes -= self.writes.new_ones()?.min(*writes);
             if *writes == 0 || begun.elapsed() > Duration::from_millis(*ms) {

@@ -129,7 +129,7 @@ impl Subject {
     pub async fn order(&self, request: &str, task: Task, bound: Duration) -> Result<Phase> {
         self.ask(request, task, None).await?;
         let phase = async || Some(self.operations.get(request).await.ok()?.status?.phase);
-        self.until("to end an operation", bound, async |_| phase().await?.is_over().then_some(())).await?;
+        self.until("to finish an operation", bound, async |_| phase().await?.is_over().then_some(())).await?;
         phase().await.context("not found")
     }
 

@@ -45,7 +45,7 @@ async fn roll(subject: &Subject, log_level: &str, halfway: impl Fn() -> Result<(
     let before: Vec<_> = subject.members().await?.into_iter().map(|pod| pod.metadata.uid).collect();
     subject.change(json!({ "server": { "logLevel": log_level } })).await?;
     subject
-        .until("to exchange a Pod", BOUND, async |_| {
+        .until("to replace a Pod", BOUND, async |_| {
             let pods = subject.members().await.ok()?;
             pods.iter().any(|pod| !before.contains(&pod.metadata.uid)).then_some(())
         })
@@ -54,7 +54,7 @@ async fn roll(subject: &Subject, log_level: &str, halfway: impl Fn() -> Result<(
     subject.settled(BOUND).await?;
     let after = subject.members().await?;
     ensure!(after.len() == before.len(), "{} Pods became {}", before.len(), after.len());
-    ensure!(after.iter().all(|pod| !before.contains(&pod.metadata.uid)), "a Pod was not exchanged");
+    ensure!(after.iter().all(|pod| !before.contains(&pod.metadata.uid)), "a Pod was not replaced");
     Ok(())
 }
 
@@ -83,7 +83,7 @@ async fn kill_leader(subject: &Subject) -> Result<()> {
     };
     let before = restarts().await;
     kill_server(&leader)?;
-    subject.until("to start a member again", BOUND, async |_| (restarts().await? > before?).then_some(())).await?;
+    subject.until("to restart a member", BOUND, async |_| (restarts().await? > before?).then_some(())).await?;
     has(subject, 3).await
 }
 
@@ -99,7 +99,7 @@ fn kill_api_server() -> Result<()> {
 }
 
 fn kill(is_it: impl Fn(&[&[u8]]) -> bool) -> Result<()> {
-    let process = Pid::from_raw(process(is_it)?.cast_signed()).context("no process has the id 0")?;
+    let process = Pid::from_raw(process(is_it)?.cast_signed()).context("invalid process ID 0")?;
     Ok(kill_process(process, Signal::KILL)?)
 }
 
@@ -108,7 +108,7 @@ async fn bad_image(subject: &Subject) -> Result<()> {
     let image = subject.look().await?.spec.image;
     subject.change(json!({ "image": { "repository": "ghcr.io/nobody/nothing" } })).await?;
     subject
-        .until("to say what is wrong", BOUND, async |cluster| {
+        .until("to report the problem", BOUND, async |cluster| {
             let said = &cluster.status.as_ref()?.conditions;
             let pods = said.iter().find(|one| one.type_ == "MembersReady")?;
             (pods.status == "False" && pods.message.contains("nothing")).then_some(())
@@ -202,11 +202,11 @@ pub async fn all(subject: &Subject) -> Result<Vec<Row>> {
 pub async fn lose_node(subject: &Subject) -> Result<()> {
     let (began, leader) = (Instant::now(), subject.leader().await?);
     let pods = subject.members().await?;
-    let lost = pods.iter().find(|pod| pod.metadata.name.as_ref() != Some(&leader)).context("there are followers")?;
-    let node = lost.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).context("it runs somewhere")?;
+    let lost = pods.iter().find(|pod| pod.metadata.name.as_ref() != Some(&leader)).context("no follower")?;
+    let node = lost.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).context("the Pod has no node")?;
     connect_node(node, "down")?;
     subject
-        .until("to do without a node", 2 * BOUND, async |_| {
+        .until("to recover from a lost node", 2 * BOUND, async |_| {
             let pods = subject.members().await.ok()?;
             let others = pods.iter().filter(|pod| pod.metadata.uid != lost.metadata.uid && is_running(pod));
             (others.count() == 3).then_some(())
@@ -234,10 +234,10 @@ pub async fn lose_majority(subject: &Subject) -> Result<()> {
     let began = Instant::now();
     let leader = subject.leader().await?;
     let pods = subject.members().await?;
-    let survivor =
-        pods.iter().find(|pod| pod.metadata.name.as_ref() != Some(&leader)).context("there are followers")?;
-    let name = survivor.metadata.name.clone().context("a Pod has a name")?;
-    let address = survivor.status.as_ref().and_then(|status| status.pod_ip.clone()).context("it has an address")?;
+    let survivor = pods.iter().find(|pod| pod.metadata.name.as_ref() != Some(&leader)).context("no follower")?;
+    let name = survivor.metadata.name.clone().context("the Pod has no name")?;
+    let address =
+        survivor.status.as_ref().and_then(|status| status.pod_ip.clone()).context("the Pod has no address")?;
     let put = pb::PutRequest { key: "kept".into(), value: "by all".into(), ..Default::default() };
     Client::connect(&subject.url().await?).await?.kv.put(put).await?;
     reads(&format!("http://{address}:2379"), true).await?;
@@ -248,28 +248,28 @@ pub async fn lose_majority(subject: &Subject) -> Result<()> {
         subject.kill_pod(&other).await?;
     }
     subject
-        .until("to say that its majority is lost", BOUND, async |cluster| {
+        .until("to report quorum loss", BOUND, async |cluster| {
             let said = &cluster.status.as_ref()?.conditions;
             said.iter().any(|one| one.type_ == "Available" && one.reason == "QuorumLost").then_some(())
         })
         .await?;
     let left = subject.members().await?;
     let is_same = left.len() == 1 && left[0].metadata.uid == survivor.metadata.uid;
-    ensure!(is_same, "something was touched: {:?}", left.iter().map(|pod| &pod.metadata.name).collect::<Vec<_>>());
-    println!("{:>6.1} s  two of three disks are lost, and it is said", began.elapsed().as_secs_f32());
+    ensure!(is_same, "Pods changed unexpectedly: {:?}", left.iter().map(|pod| &pod.metadata.name).collect::<Vec<_>>());
+    println!("{:>6.1} s  loss of two of three disks reported", began.elapsed().as_secs_f32());
 
     let asked = Instant::now();
     let recovered = subject.recover("save-what-is-left", &name).await?;
     ensure!(recovered == Phase::Succeeded, "the recovery is {recovered:?}");
     has(subject, 3).await?;
     reads(&subject.url().await?, false).await?;
-    println!("{:>6.1} s  one operation, and there are three members again", asked.elapsed().as_secs_f32());
+    println!("{:>6.1} s  recovered to three members with one operation", asked.elapsed().as_secs_f32());
     Ok(())
 }
 
 /// Checks the key written before the failure.
 pub(super) async fn reads(url: &str, serializable: bool) -> Result<()> {
-    eventually("key that all had", async || {
+    eventually("previously replicated key", async || {
         let range = pb::RangeRequest { key: "kept".into(), serializable, ..Default::default() };
         let answer = Client::connect(url).await?.kv.range(range).await?.into_inner();
         ensure!(answer.kvs.first().is_some_and(|kv| kv.value == "by all"), "{url}: {answer:?}");

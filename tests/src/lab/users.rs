@@ -36,25 +36,25 @@ pub(super) async fn come_and_go(client: &Client, namespace: &str, subject: &Subj
         conditions.into_iter().next().map(|ready| ready.reason)
     };
     let is = async |reason: &str| (standing().await.as_deref() == Some(reason)).then_some(());
-    subject.until("to know a user", BOUND, async |_| is("Unchecked").await).await?;
+    subject.until("to create a user", BOUND, async |_| is("Unchecked").await).await?;
     subject.change(json!({ "auth": "Enabled" })).await?;
-    subject.until("to check rights", BOUND, async |_| is("Known").await).await?;
+    subject.until("to enforce permissions", BOUND, async |_| is("Known").await).await?;
 
     let does = |user, arguments: &[&str]| etcdctl(subject, namespace, user, arguments);
     let own = does(Some("billing"), &["put", "/billing/rate", "3"])?;
-    ensure!(own.trim() == "OK", "what is permitted: {own}");
+    ensure!(own.trim() == "OK", "a permitted request failed: {own}");
     for (user, key) in [(Some("billing"), "/other"), (None, "/billing/rate")] {
         let refused = does(user, &["get", key])?;
         ensure!(refused.contains("permission denied"), "{user:?} reads {key}: {refused}");
     }
-    users.delete("billing", &DeleteParams::default()).await.context("the user is there")?;
+    users.delete("billing", &DeleteParams::default()).await.context("cannot delete the user")?;
     subject
-        .until("to forget a user", BOUND, async |_| {
+        .until("to delete a user", BOUND, async |_| {
             // The user's certificate is deleted too, so the command may fail before connecting.
             let said = does(Some("billing"), &["get", "/billing/rate"]).ok()?;
             (!said.contains("/billing/rate\n")).then_some(())
         })
         .await?;
-    println!("{:>6.1} s  a user with rights of its own, and without", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  user permissions granted and removed", began.elapsed().as_secs_f32());
     Ok(())
 }

@@ -56,7 +56,7 @@ pub async fn watch(client: &Client, state: &Path, pictures: &Path) -> Result<()>
     subject.settled(BOUND).await?;
 
     let _prometheus = prometheus(client, state).await?;
-    eventually("answer of everybody who is asked", async || everybody_answers()).await?;
+    eventually("response from every scrape target", async || everybody_answers()).await?;
     let from = seconds(SystemTime::now())?;
     // etcdctl's own load, which lasts a minute.
     let mut load = Command::new("kubectl-conclave");
@@ -70,7 +70,7 @@ pub async fn watch(client: &Client, state: &Path, pictures: &Path) -> Result<()>
 
     let alerts = every_alert_is_understood()?;
     let boards: Api<ConfigMap> = Api::namespaced(client.clone(), NAMESPACE);
-    let boards = boards.get("conclave-operator-dashboards").await?.data.context("it has dashboards")?;
+    let boards = boards.get("conclave-operator-dashboards").await?.data.context("no dashboards")?;
     let mut draw = Command::new("python3");
     draw.arg(root().join("tests/lab/draw.py")).arg(format!("http://{PROMETHEUS}"));
     draw.args([from, seconds(SystemTime::now())?]).arg(pictures);
@@ -108,7 +108,7 @@ async fn define(client: &Client, kind: &str) -> Result<()> {
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     definitions.create(&PostParams::default(), &serde_json::from_value(definition)?).await?;
     let served = async || Ok(objects(client, kind).list(&ListParams::default()).await?);
-    eventually("kind of objects", served).await.map(drop)
+    eventually("served resource kind", served).await.map(drop)
 }
 
 /// Starts Prometheus with the monitors' targets and the rules.
@@ -143,7 +143,7 @@ async fn prometheus(client: &Client, state: &Path) -> Result<Watching> {
                 let written = fs::write(file.with_extension("new"), Value::from(found).to_string());
                 written
                     .and_then(|()| fs::rename(file.with_extension("new"), file))
-                    .expect("the lab's folder takes files");
+                    .expect("the lab directory is writable");
             }
         }
     });
@@ -177,7 +177,7 @@ fn job(monitor: &DynamicObject, state: &Path) -> Value {
 
 /// Returns a monitor's targets, with the Prometheus operator labels that the charts need.
 async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>> {
-    let (spec, namespace) = (&monitor.data["spec"], monitor.namespace().context("it has a namespace")?);
+    let (spec, namespace) = (&monitor.data["spec"], monitor.namespace().context("missing namespace")?);
     let selector = |labels: &Value| {
         let labels = labels.as_object().into_iter().flatten();
         labels
@@ -194,10 +194,10 @@ async fn targets(client: &Client, monitor: &DynamicObject) -> Result<Vec<Value>>
         let service =
             services.list(&ListParams::default().labels(&asked)).await?.items.pop().context("unknown service")?;
         labels["job"] = service.name_any().into();
-        asked = selector(&serde_json::to_value(service.spec.context("it says whom it serves")?.selector)?);
+        asked = selector(&serde_json::to_value(service.spec.context("the Service has no spec")?.selector)?);
     }
     for one in endpoint["relabelings"].as_array().into_iter().flatten() {
-        labels[one["targetLabel"].as_str().context("a label")?] = one["replacement"].clone();
+        labels[one["targetLabel"].as_str().context("missing target label")?] = one["replacement"].clone();
     }
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
     let mut found = Vec::new();
@@ -225,11 +225,7 @@ fn everybody_answers() -> Result<()> {
     let targets = told["activeTargets"].take();
     let targets = targets.as_array().context("a list")?;
     let silent: Vec<_> = targets.iter().filter(|target| target["health"] != "up").collect();
-    ensure!(
-        targets.len() == 4 && silent.is_empty(),
-        "{} are asked, and these do not answer: {silent:?}",
-        targets.len()
-    );
+    ensure!(targets.len() == 4 && silent.is_empty(), "{} targets, of which these are down: {silent:?}", targets.len());
     Ok(())
 }
 

@@ -294,7 +294,7 @@ impl Disk {
         lost.log_files = lost_files(&self.at.join("data/log"), &at.join("data/log"))?;
         lost.engine_files = lost_files(&self.at.join("data/kv"), &at.join("data/kv"))?;
         if synced != Some(self.cuts) {
-            bail!("what was synced before cut {} is not there: the medium is none of that moment", self.cuts);
+            bail!("data synced before power loss {} is missing: the disk image is from the wrong time", self.cuts);
         }
         for mounted in [&self.at, &self.cache, &at, &cache] {
             unmount(mounted)?;

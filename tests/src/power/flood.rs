@@ -89,7 +89,7 @@ async fn large(client: &mut Option<Client>, url: &str, n: usize) -> Result<()> {
     if client.is_none() {
         *client = Some(Client::connect(url).await?);
     }
-    let client = client.as_mut().context("it was just made")?;
+    let client = client.as_mut().context("not connected")?;
     let key = format!("large/{}", n % LARGE_KEYS);
     // Vary the bytes, so that compression does not shrink the value.
     let value: Bytes = (0..LARGE).map(|at| (at.wrapping_mul(2_654_435_761).wrapping_add(n) >> 7) as u8).collect();

@@ -68,7 +68,7 @@ impl World {
     async fn holds_ballast(&self, n: usize, held: bool) -> Result<()> {
         let ballast = self.cluster.members[n].data_dir.join("ballast");
         eventually("change of the ballast", async || {
-            ensure!(ballast.exists() == held, "held, and that is wrong: {}", !held);
+            ensure!(ballast.exists() == held, "unexpected ballast state (present: {})", !held);
             Ok(())
         })
         .await
@@ -127,9 +127,9 @@ impl World {
             .await?;
             return self.recovers(n).await;
         }
-        eventually("refusal of a put", async || {
+        eventually("rejected put", async || {
             let mut client = self.client(n).await?;
-            let Err(refused) = client.kv.put(put("grow", "x")).await else { bail!("a put was taken") };
+            let Err(refused) = client.kv.put(put("grow", "x")).await else { bail!("a put was accepted") };
             ensure!(refused.message() == NO_SPACE, "{refused:?}");
             Ok(())
         })
@@ -140,19 +140,19 @@ impl World {
     async fn serves(&self, n: usize) -> Result<()> {
         let mut client = self.client(n).await?;
         let all = pb::RangeRequest { key: PREFIX.into(), range_end: "x".into(), limit: 10, ..Default::default() };
-        let found = in_time("an answer to a read", client.kv.range(all)).await??.into_inner();
-        let first = found.kvs.first().context("there are keys")?;
+        let found = in_time("read response", client.kv.range(all)).await??.into_inner();
+        let first = found.kvs.first().context("no keys")?;
         let delete = pb::DeleteRangeRequest { key: "spare".into(), ..Default::default() };
-        in_time("an answer to a delete", client.kv.delete_range(delete)).await??;
+        in_time("delete response", client.kv.delete_range(delete)).await??;
         let revision = found.header.context("missing header")?.revision;
         let compaction = pb::CompactionRequest { revision, physical: false };
-        match in_time("an answer to a compaction", client.kv.compact(compaction)).await? {
+        match in_time("compaction response", client.kv.compact(compaction)).await? {
             // This revision may already be compacted.
             Err(refused) if !refused.message().contains("has been compacted") => bail!("{refused:?}"),
             _ => {}
         }
         let one = pb::RangeRequest { key: first.key.clone(), serializable: true, ..Default::default() };
-        in_time("an answer to a local read", client.kv.range(one)).await??;
+        in_time("serializable read response", client.kv.range(one)).await??;
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl World {
     /// Waits for the first of these members to exit.
     async fn one_ends(&mut self, which: &[usize]) -> Result<(usize, ExitStatus)> {
         let members = std::cell::RefCell::new(&mut self.cluster.members);
-        eventually("end of a member whose syncs fail", async || {
+        eventually("exit of a member whose syncs fail", async || {
             for &n in which {
                 let mut members = members.borrow_mut();
                 if let Some(status) = members[n].server.as_mut().context("the member was not started")?.ended()? {
@@ -230,7 +230,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
     for &n in which {
         world.cluster.kill(n)?;
     }
-    world.cluster.start_members(which).context("the start on a full disk")?;
+    world.cluster.start_members(which).context("starting on a full disk")?;
     for &n in which {
         world.serves(n).await.with_context(|| format!("member {n}, started on a full disk"))?;
         world.limits_growth(n, which).await?;
@@ -273,7 +273,7 @@ pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
     if let Some(status) = stopped {
         let log = world.cluster.members[2].server.as_ref().context("the member was not started")?.log();
         ensure!(status.code().is_some_and(|code| EXITS.contains(&code)), "{status}\n{log}");
-        ensure!(log.contains("The disk is full"), "it does not say why it stopped\n{log}");
+        ensure!(log.contains("The disk is full"), "the log does not report the full disk\n{log}");
         world.cluster.members[2].server = None;
     } else {
         world.cluster.kill(2)?;
@@ -303,7 +303,7 @@ pub async fn failing(folder: &Path, seed: u64, which: &[usize]) -> Result<usize>
         left.retain(|other| *other != n);
         let log = world.cluster.members[n].server.as_ref().context("the member was not started")?.log();
         ensure!(status.code().is_some_and(|code| EXITS.contains(&code)), "{status}\n{log}");
-        ensure!(log.contains("\"cause\":\"disk-failed\""), "it does not say why\n{log}");
+        ensure!(log.contains("\"cause\":\"disk-failed\""), "the log does not report the disk failure\n{log}");
         world.cluster.members[n].server = None;
     }
     for n in left {

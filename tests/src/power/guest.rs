@@ -92,7 +92,7 @@ fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()>
     kill_process_group(Pid::from_child(&guest), Signal::KILL)?;
     guest.wait()?;
     heard.for_each(|line| _ = hears(&line));
-    ensure!(is_enough, "the guest ended, or says no more:\n{said}");
+    ensure!(is_enough, "the guest exited or stopped printing:\n{said}");
     Ok(())
 }
 

@@ -113,14 +113,14 @@ impl Report {
     #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let wanted = [
-            ("cuts of all members", self.all),
-            ("cuts of some members", self.some),
+            ("power losses of all members", self.all),
+            ("power losses of some members", self.some),
             ("unsynced files that were lost", self.lost.markers),
-            ("logs that lost something", self.lost.log_files),
-            ("files of the engine that lost something", self.lost.engine_files),
+            ("logs that lost data", self.lost.log_files),
+            ("engine files that lost data", self.lost.engine_files),
             ("answers", self.history.done),
-            ("requests without an answer", self.history.unknown),
-            ("writes of floods", self.flooded),
+            ("requests without a response", self.history.unknown),
+            ("flood writes", self.flooded),
         ];
         wanted.iter().filter(|(_, times)| *times == 0).map(|(name, _)| *name).collect()
     }
@@ -173,13 +173,14 @@ pub async fn round(plan: &Plan) -> Result<Report> {
         if hit.len() * 2 < plan.size {
             progress(&clientele, clientele.done() + rng.random_range(BREATH)).await;
         }
-        cluster.start_members(&hit).with_context(|| format!("the start after cut {turn} of {hit:?}"))?;
-        let took =
-            verdict::lives(&cluster, plan.bound).await.with_context(|| format!("after cut {turn} of {hit:?}"))?;
+        cluster.start_members(&hit).with_context(|| format!("starting after power loss {turn} of {hit:?}"))?;
+        let took = verdict::lives(&cluster, plan.bound)
+            .await
+            .with_context(|| format!("after power loss {turn} of {hit:?}"))?;
         report.slowest = report.slowest.max(took);
     }
     // An engine sync just before a cut can persist the marker, but not at every cut.
-    ensure!(plan.cuts == 0 || report.lost.markers > 0, "no unsynced file was lost: nothing was cut");
+    ensure!(plan.cuts == 0 || report.lost.markers > 0, "no unsynced file was lost, so the power loss had no effect");
     match clientele {
         Clientele::Histories(clients, watchers) => {
             report.history = judge(&cluster, *clients, watchers).await?;
@@ -187,7 +188,7 @@ pub async fn round(plan: &Plan) -> Result<Report> {
         Clientele::Floods(flood) => report.flooded = flood.judge(&cluster).await?,
     }
     for member in &cluster.members {
-        let log = std::fs::read_to_string(member.log.as_ref().context("logs are kept")?)?;
+        let log = std::fs::read_to_string(member.log.as_ref().context("no log file")?)?;
         report.torn_logs += log.matches("truncated incomplete write").count();
     }
     Ok(report)

@@ -26,7 +26,7 @@ impl Damage {
     /// Picks a kind of damage. Removal has no variations, so it is rare.
     pub(super) fn draw(rng: &mut impl Rng) -> Self {
         let all = [Self::Bit, Self::Bit, Self::Zeros, Self::Noise, Self::Misdirected, Self::Stale, Self::Truncated];
-        if rng.random_ratio(1, 40) { Self::Removed } else { *all.choose(rng).expect("there are some") }
+        if rng.random_ratio(1, 40) { Self::Removed } else { *all.choose(rng).expect("the list is not empty") }
     }
 
     /// Corrupts the file at a non-zero byte, since zeros may be unused space. Returns the offset, or `None` if nothing
@@ -35,7 +35,7 @@ impl Damage {
         let sound = fs::read(file)?;
         let written: Vec<_> = (0..sound.len()).filter(|at| sound[*at] != 0).collect();
         let (Some(&at), Some(&other)) = (written.choose(rng), written.choose(rng)) else { return Ok(None) };
-        let (mut bytes, unit) = (sound.clone(), *UNITS.choose(rng).expect("there are some"));
+        let (mut bytes, unit) = (sound.clone(), *UNITS.choose(rng).expect("the list is not empty"));
         let piece = bytes.chunks_mut(unit).nth(at / unit).expect("the byte is in it");
         let mut take = |from: &[u8], at: usize| {
             piece.iter_mut().zip(from.iter().skip(at / unit * unit)).for_each(|(byte, stray)| *byte = *stray);
@@ -61,9 +61,9 @@ impl Damage {
 pub fn tamper(member: &Path, key: &[u8]) -> Result<()> {
     let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..EngineOptions::default() };
     let engine = Engine::open(&member.join("kv"), &options)?;
-    let value = engine.view().get(&Key::Cur(key)).context("the key is there")?;
+    let value = engine.view().get(&Key::Cur(key)).context("missing key")?;
     let mut other = value.to_vec();
-    *other.last_mut().context("it has a value")? ^= 1;
+    *other.last_mut().context("empty value")? ^= 1;
     let mut batch = Batch::new(engine.view());
     batch.put(&Key::Cur(key), other.into());
     engine.write(batch);

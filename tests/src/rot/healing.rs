@@ -44,7 +44,7 @@ impl Ward {
         let member = &mut self.cluster.members[PATIENT];
         let mut server = member.server.take().context("the member is not running")?;
         let stopped = tokio::task::spawn_blocking(move || server.stop().map(|status| (status, server.log()))).await??;
-        ensure!(stopped.0.success(), "it did not end well: {}", stopped.1);
+        ensure!(stopped.0.success(), "unclean exit: {}", stopped.1);
         // Remove quarantined files, because a member repairs itself only three times.
         let files = fs::read_dir(member.data_dir.join("log"))?.flatten().map(|file| file.path());
         files.filter(|file| file.to_string_lossy().contains(".aside-")).try_for_each(fs::remove_file)?;
@@ -87,9 +87,9 @@ impl Ward {
                     self.cluster.members[PATIENT].server.take().context("the member was not started")?.last_words()?
                 }
             };
-            ensure!(words.contains(NAMED) && !words.contains("panicked"), "an end without a cause: {words}");
+            ensure!(words.contains(NAMED) && !words.contains("panicked"), "exit without a reported cause: {words}");
             if start == STARTS {
-                println!("not healed: {}", words.lines().rfind(|line| line.contains(NAMED)).unwrap_or_default());
+                println!("not repaired: {}", words.lines().rfind(|line| line.contains(NAMED)).unwrap_or_default());
             }
         }
         Ok(Fate::Refused)
@@ -103,7 +103,7 @@ impl Ward {
             anyhow::Ok(self.cluster.client(PATIENT).await?.maintenance.hash(pb::HashRequest {}).await?)
         });
         let is_whole = asked.await?.is_ok();
-        ensure!(right.starts_with(&answers), "an answer is WRONG\n{}", self.cluster.logs());
+        ensure!(right.starts_with(&answers), "wrong response\n{}", self.cluster.logs());
         Ok(is_whole)
     }
 }

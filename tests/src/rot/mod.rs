@@ -152,7 +152,7 @@ impl fmt::Display for Report {
             writeln!(f, "| `{kind}` | {refused} | {stopped} | {harmless} | {healed} |")?;
         }
         self.violations.iter().try_for_each(|violation| writeln!(f, "{violation:#}"))?;
-        write!(f, "{} damages, {} violations", self.count(), self.violations.len())
+        write!(f, "{} corruptions, {} violations", self.count(), self.violations.len())
     }
 }
 
@@ -179,7 +179,7 @@ async fn judge(subject: &Subject, data: &Path, file: &Path) -> Result<Fate> {
 
 async fn serve(subject: &Subject, data: &Path) -> Result<Fate> {
     let named = |words: String, fate| {
-        ensure!(words.contains(NAMED) && !words.contains("panicked"), "an end without a cause: {words}");
+        ensure!(words.contains(NAMED) && !words.contains("panicked"), "exit without a reported cause: {words}");
         Ok(fate)
     };
     let mut server = match subject.start(data) {
@@ -189,7 +189,7 @@ async fn serve(subject: &Subject, data: &Path) -> Result<Fate> {
     let mut answers = Vec::new();
     let asked = in_time("answer", ask(&server.url(), &mut answers)).await?;
     let wrong = answers.iter().zip(&subject.answers).position(|(now, before)| now != before);
-    ensure!(wrong.is_none(), "answer {wrong:?} is WRONG\n{}", server.log());
+    ensure!(wrong.is_none(), "response {wrong:?} is wrong\n{}", server.log());
     match asked {
         Ok(()) => Ok(Fate::Harmless),
         Err(error) => named(server.last_words().context(error)?, Fate::Stopped),

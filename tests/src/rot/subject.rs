@@ -58,7 +58,7 @@ impl Subject {
             // Do not block this runtime: the member waits for it to close connections.
             ensure!(
                 tokio::task::spawn_blocking(move || server.stop()).await??.success(),
-                "the member did not end well"
+                "the member did not exit cleanly"
             );
             copy(&data, if life < 2 { &earlier } else { &sound })?;
             growing.start(0)?;
@@ -132,7 +132,7 @@ pub async fn fill_log(client: &Client, data: &Path) -> Result<()> {
         Ok(files.filter(|bytes| bytes.starts_with(b"CNCLVLOG")).map(|bytes| bytes[..64].to_vec()).collect())
     };
     let (before, kv) = (heads()?, &client.kv);
-    eventually("cut of the log", async || {
+    eventually("log truncation", async || {
         for _ in 0..20 {
             kv.clone()
                 .delete_range(pb::DeleteRangeRequest { key: vec![b'x'; 400].into(), ..Default::default() })

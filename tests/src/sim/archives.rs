@@ -58,7 +58,7 @@ impl World {
     /// Starts a snapshot transfer.
     pub(super) fn archive_goes(&mut self, place: usize, outgoing: Outgoing) {
         let (number, life) = (self.number(), self.machines[place].life);
-        self.note(format_args!("m{} sends m{} the whole state", place + 1, outgoing.to));
+        self.note(format_args!("m{} sends m{} a snapshot", place + 1, outgoing.to));
         self.transfers.insert(number, Transfer { from: place, life, outgoing, link: None, late: None });
         self.schedule.after(self.options.archive_us, Task::Archive(number));
     }
@@ -92,7 +92,7 @@ impl World {
         };
         let forth = pipe.answers.is_empty() || (!pipe.frames.is_empty() && self.rng.random());
         if !forth {
-            let answer = pipe.answers.pop_front().expect("looked at above");
+            let answer = pipe.answers.pop_front().expect("checked above");
             return self.answer_arrives(number, transfer, answer);
         }
         let Some(frame) = pipe.frames.pop_front() else {
@@ -112,10 +112,10 @@ impl World {
         if chunk && self.options.crashes && !self.healing && self.rng.random_ratio(1, DIES_ONE_IN) {
             if self.rng.random() {
                 self.counts.archive_senders_died += 1;
-                self.crash(from, "crashes while it sends the state");
+                self.crash(from, "crashes while sending a snapshot");
             } else {
                 self.counts.archive_receivers_died += 1;
-                self.crash(to, "crashes while it receives the state");
+                self.crash(to, "crashes while receiving a snapshot");
             }
         }
     }
@@ -128,7 +128,7 @@ impl World {
 
     /// Connects if the snapshot is still open, like `carry_out`.
     fn open_pipe(&mut self, number: u64, mut transfer: Transfer, to: usize) {
-        let sender = self.machines[transfer.from].member.as_ref().expect("it lives");
+        let sender = self.machines[transfer.from].member.as_ref().expect("the member is running");
         if !sender.node.snapshots().is_open(&transfer.outgoing) {
             return;
         }
@@ -156,17 +156,17 @@ impl World {
     fn answer_arrives(&mut self, number: u64, mut transfer: Transfer, answer: ToSender) {
         let (from, to) = (transfer.from, transfer.outgoing.to);
         self.sync_clock(from);
-        let member = self.machines[from].member.as_mut().expect("it lives");
+        let member = self.machines[from].member.as_mut().expect("the member is running");
         match member.node.snapshots().handle_response(&mut transfer.outgoing, answer) {
             Heard::GoesOn => {
-                let frames = &mut transfer.link.as_mut().expect("an answer came").frames;
+                let frames = &mut transfer.link.as_mut().expect("a response arrived").frames;
                 frames.extend(std::iter::from_fn(|| transfer.outgoing.next_chunk(&mut |_| {})));
                 self.carry_later(number, transfer, self.options.archive_us);
             }
             Heard::Closed => {}
             Heard::Over(ok) => {
                 self.counts.archives_sent += u64::from(ok);
-                self.note(format_args!("m{} is done with the state for m{to}: {answer:?}", from + 1));
+                self.note(format_args!("m{} finishes the snapshot for m{to}: {answer:?}", from + 1));
                 self.wake(from);
             }
         }
@@ -195,7 +195,7 @@ impl World {
             self.counts.archives_resumed += 1;
             self.counts.archives_passed_on += u64::from(before.from != now.from);
             self.counts.archives_after_crash += u64::from(before.life != now.life);
-            self.note(format_args!("m{} goes on with the state from m{} at chunk {have}", to + 1, now.from));
+            self.note(format_args!("m{} resumes the snapshot from m{} at chunk {have}", to + 1, now.from));
         }
         let machine = &mut self.machines[to];
         if chunk && matches!(answer, ToSender::Have(_) | ToSender::Staged) {

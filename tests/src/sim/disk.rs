@@ -231,7 +231,7 @@ impl SimDisk {
                 inode.dirty.remove(&sector);
             }
         }
-        let one = state.folders.get_mut(folder).expect("looked at above");
+        let one = state.folders.get_mut(folder).expect("checked above");
         one.durable.clone_from(&one.names);
         one.pending.clear();
         drop(state);
@@ -290,7 +290,7 @@ impl SimDisk {
     /// Removes a file durably: a disk that lost one.
     pub fn lose_file(&self, folder: &str, name: &str) {
         let mut state = self.state();
-        let folder = state.folders.get_mut(folder).expect("a known folder");
+        let folder = state.folders.get_mut(folder).expect("a known directory");
         folder.names.remove(name);
         folder.durable.remove(name);
     }

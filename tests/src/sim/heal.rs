@@ -67,7 +67,7 @@ impl World {
             calm = self.led_by().map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
             let late = calm.is_some_and(|(_, since_us)| now_us > since_us + LATE_US) && self.leases() > 0;
             assert!(!late, "seed {}: L3 (never late) is broken: {} leases should have ended", self.seed, self.leases());
-            let task = self.schedule.next().expect("clocks go on for ever");
+            let task = self.schedule.next().expect("clock ticks never end");
             self.carry_out(task);
         }
         self.settle();
@@ -138,7 +138,7 @@ impl World {
         let behind = self.watchers.iter().filter(|watcher| {
             self.judge.truth().owed(&watcher.wish, watcher.next).next().is_some() || watcher.member.is_none()
         });
-        format!("no rest: {} requests wait, {} watchers are behind", self.requests.len(), behind.count())
+        format!("not settled: {} requests pending, {} watchers behind", self.requests.len(), behind.count())
     }
 
     /// Checks that all stores are equal, including uncompacted history.

@@ -337,7 +337,7 @@ impl World {
         }
         let (left_ms, called) = (terms().left_when_broken_ms(), self.clocks());
         self.counts.streams_broken += 1;
-        self.note(format_args!("m{} tells that stream {stream} of lease {lease} broke", member + 1));
+        self.note(format_args!("m{} reports that stream {stream} of lease {lease} broke", member + 1));
         self.see(&Seen::Hastened { lease, left_ms, called: called.clone() });
         let wish = LeaseWish::Hasten { stream, left_ms };
         self.submit(Pending { by: Asker::Nobody, member, asked: Asked::Lease { lease, wish, called } });
@@ -421,7 +421,7 @@ impl World {
         let mut turns = Turns::default();
         turns.read(keys.into_iter().map(|kv| (kv.key, Revision(kv.create_revision))), view.position.revision);
         for (_, created, key) in self.released.iter().filter(|(member, ..)| *member == holder.member) {
-            assert!(turns.release(key, *created).is_empty(), "nobody waits yet");
+            assert!(turns.release(key, *created).is_empty(), "there are no waiters yet");
         }
         let (_, told) = turns.wait((holder.key(), token), Rule::Holders(1), Patience::WhileThere, ());
         told.first().map(|((), turn)| (*turn, view.position.revision, early))

@@ -227,7 +227,7 @@ impl Model {
             | Kind::UserDelete(_)
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
-            | Kind::QuotaCount(_) => unreachable!("nobody in the simulator asks for it"),
+            | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }
 

@@ -157,11 +157,11 @@ impl World {
         let (now_us, by_us) = (self.schedule.now_us(), self.rng.random_range(10_000..10_000_000));
         if self.rng.random() {
             self.counts.clock_jumps += 1;
-            self.note(format_args!("the clock of m{} leaps by {} ms", member + 1, by_us / 1_000));
+            self.note(format_args!("the clock of m{} jumps by {} ms", member + 1, by_us / 1_000));
             self.machines[member].set_clock(now_us, by_us, 0);
         } else {
             self.counts.clock_freezes += 1;
-            self.note(format_args!("the clock of m{} stands still for {} ms", member + 1, by_us / 1_000));
+            self.note(format_args!("the clock of m{} freezes for {} ms", member + 1, by_us / 1_000));
             self.machines[member].set_clock(now_us, 0, by_us);
         }
     }
@@ -173,7 +173,7 @@ impl World {
         let is_back = *level > agreed && self.rng.random();
         *level = agreed + u32::from(!is_back);
         *(if is_back { &mut self.counts.rollbacks } else { &mut self.counts.upgrades }) += 1;
-        let why = format!("is ended, to go on at level {level}");
+        let why = format!("stops, to restart at level {level}");
         self.crash(member, &why);
     }
 
@@ -378,7 +378,7 @@ impl World {
             1 => others.map(|other| (other, one)).collect(),
             _ => others.take(1).map(|other| (one, other)).collect(),
         };
-        self.cut("one-way cut", links);
+        self.cut("one-way partition", links);
     }
 
     /// Cuts the link between two members that the others still reach.
@@ -390,7 +390,7 @@ impl World {
         if one == other {
             return;
         }
-        self.cut("partial cut", BTreeSet::from([(one, other), (other, one)]));
+        self.cut("partial partition", BTreeSet::from([(one, other), (other, one)]));
     }
 
     fn cut(&mut self, what: &str, links: BTreeSet<Link>) {
@@ -407,7 +407,7 @@ impl World {
     pub(super) fn relieve(&mut self, number: u64) {
         match self.troubles.remove(&number) {
             Some(Trouble::Cut(links)) => {
-                self.note(format_args!("cut {number} is mended"));
+                self.note(format_args!("partition {number} ends"));
                 self.network.mend(&links);
             }
             Some(Trouble::FullDisk(place)) => self.machines[place].disk.set_full(false),
@@ -426,7 +426,7 @@ impl World {
         {
             self.counts.transfers += 1;
             member.node.transfer_leadership(self.rng.random::<bool>().then_some(to));
-            self.note(format_args!("m{leader} hands leadership over, perhaps to m{to}"));
+            self.note(format_args!("m{leader} transfers leadership, possibly to m{to}"));
             self.wake(place);
         }
     }

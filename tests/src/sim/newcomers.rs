@@ -77,7 +77,7 @@ impl World {
             JoinAnswer::Expected { let_in, .. } if claimed => {
                 let opening = machine.joining.take().expect("it asked to join");
                 self.counts.let_in += 1;
-                self.note(format_args!("m{} is let in", place + 1));
+                self.note(format_args!("m{} is admitted", place + 1));
                 self.prepare(place, opening.let_in(let_in));
             }
             JoinAnswer::Expected { member, .. } => {
@@ -105,7 +105,7 @@ impl World {
     fn is_turned_away(&mut self, place: usize, member: MemberId) {
         let removed = self.judge.truth().table().removed.contains(&member);
         let machine = &mut self.machines[place];
-        assert!(machine.wiped || removed, "m{member} is turned away with the folder that has the id");
+        assert!(machine.wiped || removed, "m{member} was rejected with the data directory that owns its ID");
         machine.stop();
         if removed {
             machine.place.left = true;
@@ -113,7 +113,7 @@ impl World {
             machine.refuses = true;
             self.counts.newcomers_refused += 1;
         }
-        self.note(format_args!("m{member} is turned away: another folder came under its id, or it was removed"));
+        self.note(format_args!("m{member} is rejected: another data directory claimed its ID, or it was removed"));
     }
 
     /// Handles a peer's notice that this member was removed.
@@ -121,7 +121,7 @@ impl World {
         let machine = &mut self.machines[place];
         let life = machine.life;
         if machine.is_up() && !std::mem::replace(&mut machine.place.leaves, true) {
-            self.note(format_args!("m{} hears that it was removed", place + 1));
+            self.note(format_args!("m{} learns that it was removed", place + 1));
             self.schedule.after(LAST_WORDS_US, Task::Leave { member: place, life });
         }
     }
@@ -129,7 +129,7 @@ impl World {
     /// Exit code 79: shuts down cleanly and keeps the data.
     pub(super) fn leave(&mut self, place: usize) {
         let id = self.machines[place].id;
-        assert!(self.judge.truth().table().removed.contains(&id), "m{id} ends as removed, and was not");
+        assert!(self.judge.truth().table().removed.contains(&id), "m{id} exits as removed but was not removed");
         let machine = &mut self.machines[place];
         machine.flush();
         let ran = machine.stop();
@@ -137,7 +137,7 @@ impl World {
         machine.engine = machine.engine.crash(&mut self.rng);
         machine.place.left = true;
         self.counts.left += 1;
-        self.note(format_args!("m{id} ends: it was removed"));
+        self.note(format_args!("m{id} exits: it was removed"));
         if ran {
             self.see(&Seen::Died(id));
         }

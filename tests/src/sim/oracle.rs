@@ -54,7 +54,7 @@ impl Oracle {
         let changes = match &twin.effects.events {
             Events::None => Vec::new(),
             Events::Changes(changes) => changes.to_vec(),
-            Events::TooMany => panic!("requests that are judged are small"),
+            Events::TooMany => panic!("checked requests are small"),
         };
         Decided {
             slot,
@@ -149,7 +149,7 @@ pub(super) fn hashed(member: MemberId, state: &State) -> Seen {
 
 /// Decodes a stored Raft configuration.
 pub(super) fn config(stored: &[u8]) -> Config {
-    let stored = Configuration::decode(stored).expect("apply writes what can be read");
+    let stored = Configuration::decode(stored).expect("the stored configuration is valid");
     let (voters, learners) = (stored.voters().clone(), stored.learners().clone());
     Config { voters, learners, outgoing: stored.outgoing().clone() }
 }

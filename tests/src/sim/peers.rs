@@ -220,14 +220,14 @@ impl World {
         }
         let life = self.machines[there].life;
         let caller = &mut self.machines[here];
-        let heard = caller.doors.as_ref().expect("looked at above").gate.hear(to, &judged.reply);
+        let heard = caller.doors.as_ref().expect("checked above").gate.hear(to, &judged.reply);
         if caller.disk.is_off() {
             self.died(here);
             return false;
         }
         match heard {
             Ok((admitted, last)) => {
-                let doors = caller.doors.as_mut().expect("looked at above");
+                let doors = caller.doors.as_mut().expect("checked above");
                 doors.greetings.accepted(admitted.member());
                 let outbox = doors.transport.outbox(to);
                 Lane::ALL.into_iter().for_each(|lane| outbox.open(lane));
@@ -237,13 +237,13 @@ impl World {
                 true
             }
             Err(Unmet::Emptied { known }) => {
-                let doors = caller.doors.as_mut().expect("looked at above");
+                let doors = caller.doors.as_mut().expect("checked above");
                 doors.greetings.emptied(to, known);
                 self.ends_emptied(here, to);
                 false
             }
             Err(Unmet::Removed) => {
-                let doors = caller.doors.as_mut().expect("looked at above");
+                let doors = caller.doors.as_mut().expect("checked above");
                 doors.greetings.removed(to);
                 self.is_to_leave(here);
                 false
@@ -264,7 +264,7 @@ impl World {
         self.counts.emptied_refused += 1;
         self.counts.emptied_founders_rejected += u64::from(self.first.len() == 1);
         let id = self.machines[place].id;
-        self.note(format_args!("m{id} ends: m{by} knows it under another incarnation"));
+        self.note(format_args!("m{id} exits: m{by} knows it under another incarnation"));
         assert!(self.machines[place].wiped, "m{id} is refused with its own disk");
         let machine = &mut self.machines[place];
         machine.stop();

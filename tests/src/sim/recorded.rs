@@ -82,7 +82,7 @@ pub fn judge(founders: &[pb::Member], folders: &[PathBuf], ops: &[Op], watched: 
     // A log's stored commit index may lag its last committed entries.
     let settled = oracle::contents(ORACLE, &oracle.state);
     let last = settled.position.revision;
-    ensure!(last > Revision::FIRST, "the logs say that nothing was written");
+    ensure!(last > Revision::FIRST, "the logs contain no writes");
     told(ops, last).into_iter().chain(events(watched, last)).try_for_each(&mut see)?;
     see(Seen::Settled(settled))?;
     Ok(truth.len())

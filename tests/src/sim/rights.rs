@@ -142,7 +142,7 @@ impl Rights {
                 let role = self.roles.get_mut(&r.role).ok_or(Error::RoleNotFound)?;
                 role.remove(&(r.key.clone(), r.range_end.clone())).ok_or(Error::PermissionNotGranted)?;
             }
-            _ => unimplemented!("no operator of the simulator asks for {kind:?}"),
+            _ => unimplemented!("the simulator never sends {kind:?}"),
         }
         if *self != before {
             self.revision = next;

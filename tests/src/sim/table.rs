@@ -33,7 +33,7 @@ impl Config {
     pub fn meets(&self, other: &Self) -> bool {
         let sets = [&self.voters, &self.outgoing, &other.voters, &other.outgoing];
         let all: Vec<_> = sets.into_iter().flatten().collect::<BTreeSet<_>>().into_iter().collect();
-        let place = |one: &MemberId| all.binary_search(&one).expect("one of all");
+        let place = |one: &MemberId| all.binary_search(&one).expect("the member is in the list");
         (0_u32..1 << all.len()).all(|some| {
             let is_in = |one: &MemberId| some & 1 << place(one) != 0;
             !(self.is_quorum(is_in) && other.is_quorum(|one| !is_in(one)))
@@ -115,7 +115,7 @@ impl Table {
             Kind::MemberRemove(r) => self.remove(r),
             Kind::MemberPromote(r) => self.promote(r),
             Kind::MemberReplace(r) => self.replace(r),
-            _ => unreachable!("only what concerns members and versions comes here"),
+            _ => unreachable!("only membership and version commands reach here"),
         }
     }
 

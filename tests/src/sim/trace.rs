@@ -74,15 +74,15 @@ fn describe(message: &Message) -> String {
     let what = match (kind, reject) {
         (MessageKind::Append, _) if entries.is_empty() => format!("append: nothing {behind}, commit {commit}"),
         (MessageKind::Append, _) => format!("append: {} entries {behind}, commit {commit}", entries.len()),
-        (MessageKind::AppendResponse, false) => format!("has all up to {index}"),
-        (MessageKind::AppendResponse, true) => format!("has no entry {index}, perhaps {reject_hint}"),
+        (MessageKind::AppendResponse, false) => format!("accepts entries up to {index}"),
+        (MessageKind::AppendResponse, true) => format!("rejects entry {index}, hint {reject_hint}"),
         (MessageKind::Heartbeat, _) => format!("heartbeat, commit {commit}"),
-        (MessageKind::HeartbeatResponse, _) => "heartbeat heard".to_owned(),
-        (MessageKind::RequestVote, _) => format!("wants a vote, log up to {index}@{log_term}"),
-        (MessageKind::RequestVoteResponse, false) => "votes for it".to_owned(),
-        (MessageKind::RequestVoteResponse, true) => "does not vote for it".to_owned(),
+        (MessageKind::HeartbeatResponse, _) => "heartbeat response".to_owned(),
+        (MessageKind::RequestVote, _) => format!("requests a vote, log up to {index}@{log_term}"),
+        (MessageKind::RequestVoteResponse, false) => "grants the vote".to_owned(),
+        (MessageKind::RequestVoteResponse, true) => "rejects the vote".to_owned(),
         (MessageKind::Propose, _) => format!("forwards {} proposals", entries.len()),
-        (MessageKind::RecoverAsk, _) => format!("lost what was synced, has applied {index}: who leads?"),
+        (MessageKind::RecoverAsk, _) => format!("recovery request, applied {index}"),
         (MessageKind::RecoverAnswer, _) => format!("answers {:?}, {index}", message.recover().map(|told| told.state)),
         _ => format!("{kind:?}{}", if *reject { ", rejected" } else { "" }),
     };
@@ -95,7 +95,7 @@ pub(super) fn command(data: &[u8]) -> String {
         return "the first entry of a term".to_owned();
     }
     let decoded = entry::Entry::decode(data).ok().and_then(|entry| entry.command?.kind);
-    decoded.as_ref().map_or_else(|| "nothing readable".to_owned(), kind)
+    decoded.as_ref().map_or_else(|| "undecodable entry".to_owned(), kind)
 }
 
 pub(super) fn kind(kind: &Kind) -> String {
@@ -149,8 +149,8 @@ impl World {
         for (place, machine) in self.machines.iter().enumerate() {
             let state = match &machine.member {
                 None if machine.recovery.is_some() => "recovers".to_owned(),
-                None if machine.prepared.is_some() => "waits until the others let it in".to_owned(),
-                None if machine.joining.is_some() => "asks who it is".to_owned(),
+                None if machine.prepared.is_some() => "waits for admission".to_owned(),
+                None if machine.joining.is_some() => "requests its member ID".to_owned(),
                 None if machine.is_gone() => "has left".to_owned(),
                 None if machine.refuses => "refuses to start".to_owned(),
                 None => "is down".to_owned(),
@@ -174,7 +174,7 @@ impl World {
         if !cut.is_empty() {
             let _ = writeln!(out, "cut: {}", cut.join(" "));
         }
-        let _ = write!(out, "decided up to {}", self.judge.truth().applied());
+        let _ = write!(out, "committed up to {}", self.judge.truth().applied());
         out
     }
 }

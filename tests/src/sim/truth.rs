@@ -154,7 +154,7 @@ impl Truth {
     /// If no cluster was bootstrapped.
     #[must_use]
     pub fn configs(&self, index: LogIndex) -> (&Config, &Config) {
-        let upto = self.configs.iter().rposition(|(made, _)| *made <= index).expect("a cluster was founded");
+        let upto = self.configs.iter().rposition(|(made, _)| *made <= index).expect("the cluster was bootstrapped");
         (&self.configs[upto].1, &self.configs[upto.saturating_sub(1)].1)
     }
 

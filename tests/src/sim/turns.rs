@@ -191,11 +191,11 @@ impl World {
         self.count_change(data, applied);
         let failed = applied.reply.as_ref().err().map(|error| format!(": {error}")).unwrap_or_default();
         self.note(format_args!(
-            "entry {} of term {} is decided: {}, revision {}{failed}",
+            "entry {} of term {} is committed: {}, revision {}{failed}",
             entry.index,
             entry.term,
             if slot.change && data.is_empty() {
-                "out of the joint configuration".to_owned()
+                "leave the joint configuration".to_owned()
             } else {
                 trace::command(data)
             },

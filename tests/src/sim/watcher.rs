@@ -83,7 +83,7 @@ impl Watcher {
 
     pub(super) fn close(&mut self, inbox: &Inbox) {
         if let Some((stream, _)) = self.stream.take() {
-            assert!(inbox.send(Input::Close { stream }), "a closing stream is always let in");
+            assert!(inbox.send(Input::Close { stream }), "the inbox always accepts a close");
         }
         self.member = None;
     }
@@ -114,7 +114,7 @@ impl Watcher {
             told.push(self.told(response, inbox));
         }
         if taken == Poll::Ready(Taken::AllSendDrained) {
-            assert!(inbox.send(Input::Drained { stream }), "a draining stream is always let in");
+            assert!(inbox.send(Input::Drained { stream }), "the inbox always accepts a drain notice");
         }
         told
     }

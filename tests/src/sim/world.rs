@@ -158,7 +158,7 @@ impl World {
         self.begin();
         let end_us = run_ms * 1_000;
         while self.schedule.now_us() < end_us {
-            let task = self.schedule.next().expect("clients and clocks go on for ever");
+            let task = self.schedule.next().expect("clients and clocks always schedule more work");
             self.carry_out(task);
         }
         self.heal();

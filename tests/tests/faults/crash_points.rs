@@ -77,7 +77,7 @@ fn apply(keys: &mut Keys, n: usize) {
 async fn script(server: &Server) -> Result<usize> {
     let Ok(mut client) = Client::connect(&server.url()).await else { return Ok(0) };
     for n in 0..STEPS {
-        if let Err(status) = in_time("no response", send(&mut client, n)).await? {
+        if let Err(status) = in_time("response", send(&mut client, n)).await? {
             // Only transport errors indicate a dead server; any other error is a failure.
             let gone = [tonic::Code::Unavailable, tonic::Code::Unknown, tonic::Code::Cancelled, tonic::Code::Internal];
             ensure!(gone.contains(&status.code()), "step {n}: {status:?}");
@@ -110,7 +110,7 @@ async fn crash_at(n: usize) -> Result<usize> {
     let server = Server::start(Kind::Conclave, &again).context("cannot restart after the crash")?;
     let mut client = Client::connect(&server.url()).await?;
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let kvs = in_time("no response", client.kv.range(all)).await??.into_inner().kvs;
+    let kvs = in_time("response", client.kv.range(all)).await??.into_inner().kvs;
     let found = kvs.into_iter().map(|kv| (kv.key, kv.value)).collect::<Keys>();
     let mut known = Keys::new();
     (0..acknowledged).for_each(|n| apply(&mut known, n));
@@ -127,7 +127,7 @@ async fn crash_at(n: usize) -> Result<usize> {
         shown(&known)
     );
     // The server must accept writes again.
-    in_time("no response", client.kv.put(put(1))).await??;
+    in_time("response", client.kv.put(put(1))).await??;
     Ok(seen)
 }
 

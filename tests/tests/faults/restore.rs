@@ -129,7 +129,7 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
         };
         let request = pb::watch_request::RequestUnion::CreateRequest(create);
         requests.send(pb::WatchRequest { request_union: Some(request) }).await?;
-        let created = in_time("no response", answers.message()).await??.context("no response")?;
+        let created = in_time("response", answers.message()).await??.context("no response")?;
         ensure!(created.created, "{created:?}");
         if told > 0 {
             let canceled = in_time("watch cancellation", answers.message()).await??.context("no response")?;

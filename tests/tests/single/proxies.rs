@@ -219,7 +219,7 @@ async fn watch(client: &Client, start_revision: i64) -> Result<Watcher> {
         pb::WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     requests.send(pb::WatchRequest { request_union }).await?;
-    let created = in_time("no response", responses.message()).await??.context("the stream ended")?;
+    let created = in_time("response", responses.message()).await??.context("the stream ended")?;
     ensure!(created.created && !created.canceled, "{created:?}");
     Ok((requests, responses))
 }

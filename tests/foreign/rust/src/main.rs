@@ -1,4 +1,4 @@
-//! What a service in Rust does with its store. Each line says what it saw.
+//! Runs typical operations with a third-party Rust client and prints each result.
 
 use std::{error::Error, fmt::Debug, fs};
 

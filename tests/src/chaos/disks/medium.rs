@@ -215,7 +215,7 @@ mod tests {
         let untouched = BTreeSet::from([Some(vec![1; 513])]);
         assert_eq!(left(|_, _| ()), untouched);
         assert_eq!(left(|medium, file| medium.node(file).write(511, &[2, 0])).len(), 4, "any of two sectors");
-        assert_eq!(left(|medium, file| medium.node(file).write(1_024, &[2, 3])).len(), 3, "any beginning");
+        assert_eq!(left(|medium, file| medium.node(file).write(1_024, &[2, 3])).len(), 3, "any prefix");
         assert_eq!(left(|medium, _| medium.rename(ROOT, "file".as_ref(), None)).len(), 2, "removed or not");
         let synced_again = |medium: &mut Medium, file| {
             medium.node(file).write(511, &[2]);

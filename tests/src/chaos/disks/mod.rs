@@ -50,7 +50,7 @@ enum Kind {
 /// Fails if `strace` or FUSE does not work.
 pub fn possible() -> Result<()> {
     let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).status().context("strace")?;
-    ensure!(traced.success(), "strace may not trace");
+    ensure!(traced.success(), "strace is not permitted to trace");
     let folder = tempfile::tempdir()?;
     Disk::make(folder.path(), true).map(drop)
 }

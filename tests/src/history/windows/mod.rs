@@ -43,7 +43,7 @@ pub fn judge(ops: &[Op]) -> Result<usize, String> {
         let from = steps[first].called;
         let steps = window(&steps, from, until);
         let found = Search { steps, keys: names.keys.len(), from, written: &names.written }.run();
-        found.map_err(|n| format!("no order explains the answers up to {:?}", ops[n]))?;
+        found.map_err(|n| format!("no linearization explains the responses up to {:?}", ops[n]))?;
         windows += 1;
         if until == Time::MAX {
             break;
@@ -165,7 +165,7 @@ impl Names {
             (Call::Txn(txn), Some(Answer::Txn { succeeded: false, found })) => {
                 let found = self.holds(&txn.key, found.as_ref());
                 if self.compared(txn) == Some(found) {
-                    return Err(format!("it failed, and found what it asked for: {op:?}"));
+                    return Err(format!("it failed although its compare held: {op:?}"));
                 }
                 (vec![found], Vec::new())
             }

@@ -17,7 +17,7 @@ const BENT_ONE_IN: u64 = 10;
 type Lie = fn(&mut Vec<Op>, &mut ChaCha8Rng) -> Option<()>;
 
 const LIES: &[(&str, Lie)] = &[
-    ("a value from nowhere", |ops, rng| {
+    ("a value was never written", |ops, rng| {
         let n = pick(ops, rng, |op| shown(op).is_some())?;
         shown_mut(&mut ops[n])?.value = "nowhere".into();
         Some(())
@@ -44,7 +44,7 @@ const LIES: &[(&str, Lie)] = &[
         *shown_mut(&mut ops[m])? = before;
         Some(())
     }),
-    ("a read finds what had been replaced before it was called", |ops, rng| {
+    ("a read returns a value replaced before its call", |ops, rng| {
         let gone =
             |op: &Op, read: &Op| replaced(op).is_some() && returned(op) < Some(read.called) && on_one_key(op, read);
         let n = pick(ops, rng, |read| ops.iter().any(|op| gone(op, read)))?;
@@ -73,7 +73,7 @@ const LIES: &[(&str, Lie)] = &[
         ops.extend([op(txn, done, at, at + 9), read("y", "z", &["y2"], at + 1, at + 8)]);
         Some(())
     }),
-    ("two readers see two writes in another order", |ops, rng| {
+    ("two readers see two writes in different orders", |ops, rng| {
         let at = behind(ops, rng)?;
         let writes = ["y1", "y2"].map(|key| put(key, key, at, at + 9));
         let reads = ["y1", "y2"].map(|key| read("y", "z", &[key], at + 1, at + 8));
@@ -206,5 +206,5 @@ fn long_histories_are_checked_in_windows() {
         let (_, lie) = LIES[rng.random_range(0..LIES.len())];
         refused += usize::from(lie(&mut ops, &mut rng).is_some() && judge(&ops).is_err());
     }
-    assert!(refused > 15, "only {refused} of 20 lies in long histories were found");
+    assert!(refused > 15, "only {refused} of 20 falsified long histories were rejected");
 }

@@ -46,7 +46,7 @@ fn all<'a>(
         return Ok(());
     };
     let other = keys.find(|key| !rights.may(user, key, access));
-    must(other.is_none(), || format!("{user} has no right to {access:?} {other:?} behind entry {index}"))
+    must(other.is_none(), || format!("{user} has no permission to {access:?} {other:?} after entry {index}"))
 }
 
 fn decided(decided: &Decided, truth: &Truth) -> Verdict {

@@ -19,11 +19,11 @@ impl Invariant for OldTokens {
             Seen::Restored(found) => {
                 let Some(known) = truth.at(found.applied) else { return Ok(()) };
                 must(found.auth == (known.rights.enabled, known.rights.revision), || {
-                    format!("m{} stands at {} with the auth revision {:?}", found.member, found.applied, found.auth)
+                    format!("m{} is at entry {} with auth revision {:?}", found.member, found.applied, found.auth)
                 })
             }
             Seen::Shown(shown) => must(!is_old(truth, shown.applied, shown.caller.auth_revision), || {
-                format!("{:?} is shown keys behind entry {}", shown.caller, shown.applied)
+                format!("{:?} read keys with an old token after entry {}", shown.caller, shown.applied)
             }),
             Seen::Decided(decided) => {
                 let index = decided.slot.index;

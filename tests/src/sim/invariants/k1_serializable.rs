@@ -19,19 +19,19 @@ pub(super) struct Serializable {
 impl Serializable {
     fn answered(&mut self, op: Op, answer: &Answer, truth: &Truth) -> Verdict {
         let Some((call, floor)) = self.open.remove(&op) else {
-            return Err(format!("op {op} was answered, but not asked or answered before"));
+            return Err(format!("op {op} got an unrequested or duplicate response"));
         };
         match (answer, &call) {
             (Answer::Write { index, reply, revision }, Call::Write { .. }) => {
                 let Some(decided) = truth.at(*index) else {
-                    return Err(format!("op {op} was answered with entry {index}, which nobody applied"));
+                    return Err(format!("op {op} returned entry {index}, which no member applied"));
                 };
                 let expected = &decided.expected;
                 must(*reply == expected.reply && *revision == expected.revision, || {
-                    format!("op {op}, entry {index}, was answered {reply:?} at {revision}, not {expected:?}")
+                    format!("op {op}, entry {index}, returned {reply:?} at {revision}, expected {expected:?}")
                 })?;
                 let late = if expected.made { *revision > floor } else { *revision >= floor };
-                must(late, || format!("op {op} took effect at {revision}, but {floor} was answered before it began"))?;
+                must(late, || format!("op {op} took effect at {revision}, but {floor} was returned before it began"))?;
                 self.answered = self.answered.max(*revision);
                 Ok(())
             }
@@ -40,14 +40,14 @@ impl Serializable {
                     format!("op {op} read {range:?} at {revision} and found {kvs:?}")
                 })?;
                 must(!linearizable || *revision >= floor, || {
-                    format!("op {op} read at {revision}, but {floor} was answered before it began")
+                    format!("op {op} read at {revision}, but {floor} was returned before it began")
                 })?;
                 if *linearizable {
                     self.answered = self.answered.max(*revision);
                 }
                 Ok(())
             }
-            _ => Err(format!("op {op} was answered with {answer:?}")),
+            _ => Err(format!("op {op} got the unexpected response {answer:?}")),
         }
     }
 }

@@ -31,12 +31,12 @@ impl Invariant for Durable {
                 let (member, at) = (found.member, found.position.revision);
                 must(found.applied >= self.index && at >= self.revision, || {
                     format!(
-                        "m{member} settled at entry {} and revision {at}, but {} and {} were answered",
+                        "m{member} settled at entry {} and revision {at}, but {} and {} were acknowledged",
                         found.applied, self.index, self.revision
                     )
                 })?;
                 let everything = KeyRange::From(Bytes::from_static(b"\0"));
-                must(found.kvs == truth.read(&everything, at), || format!("m{member} settled with other keys"))
+                must(found.kvs == truth.read(&everything, at), || format!("m{member} settled with the wrong keys"))
             }
             _ => Ok(()),
         }

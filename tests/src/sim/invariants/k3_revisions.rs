@@ -14,10 +14,10 @@ impl Invariant for Revisions {
         let index = decided.slot.index;
         let expected = &truth.at(index).expect("it was just decided").expected;
         if expected.repeated {
-            return must(decided.changes.is_empty(), || format!("entry {index} repeats, and changes something"));
+            return must(decided.changes.is_empty(), || format!("entry {index} is a retry but made changes"));
         }
         let due = if decided.changes.is_empty() { before } else { before.next() };
         self.0 = Some(due);
-        must(decided.revision == due, || format!("entry {index} came to revision {} after {before}", decided.revision))
+        must(decided.revision == due, || format!("entry {index} produced revision {} after {before}", decided.revision))
     }
 }

@@ -24,7 +24,10 @@ impl Invariant for Atomic {
             return Ok(());
         }
         must(decided.reply == known.expected.reply, || {
-            format!("the transaction of entry {index} said {:?}, not {:?}", decided.reply, known.expected.reply)
+            format!(
+                "the transaction of entry {index} returned {:?}, expected {:?}",
+                decided.reply, known.expected.reply
+            )
         })
     }
 }

@@ -15,7 +15,7 @@ impl Invariant for Fields {
             format!("entry {index} changed {:?}, not {:?}", decided.changes, expected.changes)
         })?;
         must(decided.reply == expected.reply, || {
-            format!("entry {index} said {:?}, not {:?}", decided.reply, expected.reply)
+            format!("entry {index} returned {:?}, expected {:?}", decided.reply, expected.reply)
         })
     }
 }

@@ -12,13 +12,13 @@ impl Invariant for Compaction {
     fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
         let Seen::Past(read) = seen else { return Ok(()) };
         let (at, compacted) = (read.revision, read.compacted);
-        must(compacted <= truth.position().compacted, || format!("compacted at {compacted}, which nobody asked for"))?;
+        must(compacted <= truth.position().compacted, || format!("unrequested compaction at {compacted}"))?;
         match &read.found {
             Ok(found) => must(at >= compacted && *found == truth.read(&read.range, at), || {
                 format!("a read of {:?} at {at}, compacted at {compacted}, found {found:?}", read.range)
             }),
             Err(Error::Compacted) => must(at < compacted, || format!("{at} was refused, compacted at {compacted}")),
-            Err(other) => Err(format!("a read of the past ended in {other}")),
+            Err(other) => Err(format!("a historical read failed with {other}")),
         }
     }
 }

@@ -13,6 +13,6 @@ impl Invariant for Hashes {
     fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
         let Seen::Hashed { member, revision, compacted, hash } = seen else { return Ok(()) };
         let known = *self.0.entry((*revision, *compacted)).or_insert(*hash);
-        must(known == *hash, || format!("m{member} hashes otherwise at {revision}, compacted at {compacted}"))
+        must(known == *hash, || format!("m{member} has a different hash at {revision}, compacted at {compacted}"))
     }
 }

@@ -32,7 +32,7 @@ impl Invariant for Once {
             Seen::Answered(op, _) | Seen::Lost(op) => drop(self.open.remove(op)),
             Seen::Refused(op) => {
                 if let Some(unique) = self.open.remove(op) {
-                    must(!self.written.contains_key(&unique), || format!("op {op} was refused, and executed"))?;
+                    must(!self.written.contains_key(&unique), || format!("op {op} was rejected but executed"))?;
                     self.refused.insert(unique);
                 }
             }

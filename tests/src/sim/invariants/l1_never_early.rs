@@ -54,7 +54,7 @@ fn in_time(
         gone.push((lived, at));
     }
     must(lived >= u64::try_from(ttl_ms).unwrap_or(0), || {
-        format!("lease {lease} is expired by entry {index} after {lived} ms on the clock of m{leader}, of {ttl_ms}")
+        format!("entry {index} expires lease {lease} after {lived} of {ttl_ms} ms on the clock of m{leader}")
     })
 }
 

@@ -18,6 +18,8 @@ impl Invariant for Whole {
         let attached: BTreeSet<_> = truth.at(decided.slot.index).expect("just decided").attached.iter().collect();
         let deleted: BTreeSet<_> = decided.changes.iter().map(|change| &change.kv.key).collect();
         let whole = attached == deleted && decided.changes.iter().all(|change| change.kind == Kind::Delete);
-        must(whole, || format!("the leases of entry {} had {attached:?}, and {deleted:?} went", decided.slot.index))
+        must(whole, || {
+            format!("the leases of entry {} had {attached:?}, but {deleted:?} were deleted", decided.slot.index)
+        })
     }
 }

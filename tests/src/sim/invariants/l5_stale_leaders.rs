@@ -20,7 +20,7 @@ impl Invariant for StaleLeaders {
         }
         must(decided.reply == Ok(Reply::Done) && decided.changes.is_empty(), || {
             let (index, term) = (decided.slot.index, decided.slot.term);
-            format!("entry {index} of term {term} ends a lease by what a leader of term {proposed} found out")
+            format!("entry {index} of term {term} applies a lease expiry proposed in term {proposed}")
         })
     }
 }

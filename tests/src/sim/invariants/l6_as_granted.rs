@@ -23,7 +23,7 @@ impl Invariant for AsGranted {
             Seen::Renewed(renewed) => {
                 let most = self.0.get(&renewed.lease).copied().unwrap_or_default();
                 must(renewed.ttl_ms <= most, || {
-                    format!("lease {} is said to have {} ms, of {most}", renewed.lease, renewed.ttl_ms)
+                    format!("lease {} reports {} ms, above its TTL of {most}", renewed.lease, renewed.ttl_ms)
                 })
             }
             _ => Ok(()),

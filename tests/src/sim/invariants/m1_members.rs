@@ -25,12 +25,12 @@ impl Invariant for Members {
             Seen::Lost(op) | Seen::Refused(op) => drop(self.open.remove(op)),
             Seen::Answered(op, Answer::Members { applied, members }) => {
                 let Some(floor) = self.open.remove(op) else {
-                    return Err(format!("op {op} was told of members, but did not ask"));
+                    return Err(format!("op {op} got an unrequested member list"));
                 };
-                must(*applied >= floor, || format!("op {op} was told of {applied}, after {floor} had been told of"))?;
+                must(*applied >= floor, || format!("op {op} saw entry {applied} after {floor} had been returned"))?;
                 let known = truth.at(*applied).map(|known| known.table.list());
                 must(known.is_none_or(|known| known == *members), || {
-                    format!("op {op} was told that behind {applied} the members are {members:?}")
+                    format!("op {op} got the wrong members for entry {applied}: {members:?}")
                 })?;
                 self.told = self.told.max(*applied);
             }
@@ -38,13 +38,13 @@ impl Invariant for Members {
             Seen::Decided(decided) if decided.slot.change => {
                 let table = truth.table();
                 let back = self.removed.iter().find(|id| table.members.contains_key(id) || !table.removed.contains(id));
-                must(back.is_none(), || format!("entry {} brings an id back that had left", decided.slot.index))?;
+                must(back.is_none(), || format!("entry {} reuses a removed ID", decided.slot.index))?;
                 self.removed.clone_from(&table.removed);
             }
             Seen::Started(started) => {
                 let (member, incarnation) = (started.member, started.incarnation);
                 let known = *self.folders.entry(member).or_insert(incarnation);
-                must(known == incarnation, || format!("a second data folder runs as m{member}"))?;
+                must(known == incarnation, || format!("a second data directory runs as m{member}"))?;
             }
             _ => {}
         }

@@ -133,7 +133,7 @@ impl Judge {
             self.truth.found(founders);
         }
         if let Seen::Decided(decided) = seen {
-            self.truth.decide(decided).map_err(|why| format!("the truth cannot go on: {why}"))?;
+            self.truth.decide(decided).map_err(|why| format!("cannot extend the committed history: {why}"))?;
         }
         for (name, invariant) in &mut self.all {
             invariant.see(seen, &self.truth).map_err(|why| format!("{name} is broken: {why}"))?;
@@ -144,17 +144,17 @@ impl Judge {
 
 fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
     vec![
-        ("R1 (one leader a term)", Box::<r01_one_leader::OneLeader>::default()),
+        ("R1 (one leader per term)", Box::<r01_one_leader::OneLeader>::default()),
         ("R2 (leaders only append)", Box::<r02_append_only::AppendOnly>::default()),
         ("R3 (logs match)", Box::<r03_log_matching::LogMatching>::default()),
         ("R4 (leaders are complete)", Box::<r04_leader_completeness::Completeness>::default()),
-        ("R5 (members apply alike)", Box::<r05_same_state::SameState>::default()),
-        ("R6 (votes last)", Box::<r06_votes_last::VotesLast>::default()),
-        ("R7 (quorums meet)", Box::<r07_quorums::Quorums>::default()),
-        ("R8 (terms commit themselves)", Box::<r08_own_term::OwnTerm>::default()),
-        ("R9 (answered means on a quorum's disks)", Box::<r09_on_a_quorum::OnAQuorum>::default()),
-        ("R10 (the applied index is true)", Box::<r10_applied_is_true::AppliedIsTrue>::default()),
-        ("R11 (who is rotten is silent)", Box::<r11_rotten_is_silent::RottenIsSilent>::default()),
+        ("R5 (state machine safety)", Box::<r05_same_state::SameState>::default()),
+        ("R6 (votes are durable)", Box::<r06_votes_last::VotesLast>::default()),
+        ("R7 (quorums overlap)", Box::<r07_quorums::Quorums>::default()),
+        ("R8 (leaders commit through their own term)", Box::<r08_own_term::OwnTerm>::default()),
+        ("R9 (durable on a quorum)", Box::<r09_on_a_quorum::OnAQuorum>::default()),
+        ("R10 (state matches the applied index)", Box::<r10_applied_is_true::AppliedIsTrue>::default()),
+        ("R11 (corrupt members do not vote or ack)", Box::<r11_rotten_is_silent::RottenIsSilent>::default()),
         ("R13 (candidates know the membership)", Box::<r13_current_membership::CurrentMembership>::default()),
         ("K1 (strict serializability)", Box::<k1_serializable::Serializable>::default()),
         ("K2 (durability)", Box::<k2_durable::Durable>::default()),
@@ -171,25 +171,25 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("W4 (atomic)", Box::<w04_atomic::AtomicRevisions>::default()),
         ("W5 (resumable)", Box::<w05_resumable::Resumable>::default()),
         ("W6 (bookmarkable)", Box::<w06_bookmarkable::Bookmarkable>::default()),
-        ("W7 (as asked)", Box::<w07_as_asked::AsAsked>::default()),
+        ("W7 (options are honoured)", Box::<w07_as_asked::AsAsked>::default()),
         ("W8 (nothing before its start)", Box::<w08_not_before::NotBefore>::default()),
-        ("W9 (told of a compaction)", Box::<w09_compacted::Compacted>::default()),
-        ("W10 (told of everything)", Box::<w10_reaches_head::ReachesHead>::default()),
-        ("W11 (never back)", Box::<w11_never_back::NeverBack>::default()),
-        ("W12 (events are true)", Box::<w12_true::True>::default()),
+        ("W9 (compaction is reported)", Box::<w09_compacted::Compacted>::default()),
+        ("W10 (all events are delivered)", Box::<w10_reaches_head::ReachesHead>::default()),
+        ("W11 (revisions never regress)", Box::<w11_never_back::NeverBack>::default()),
+        ("W12 (events match history)", Box::<w12_true::True>::default()),
         ("L1 (never early)", Box::<l1_never_early::NeverEarly>::default()),
-        ("L2 (expiry is whole)", Box::<l2_whole::Whole>::default()),
-        ("L4 (the end is final)", Box::<l4_final::Final>::default()),
+        ("L2 (expiry deletes all keys)", Box::<l2_whole::Whole>::default()),
+        ("L4 (expiry is final)", Box::<l4_final::Final>::default()),
         ("L5 (stale leaders)", Box::<l5_stale_leaders::StaleLeaders>::default()),
         ("L6 (as granted)", Box::<l6_as_granted::AsGranted>::default()),
         ("X1, X2 (a lock has one holder)", Box::<x_locks::Locks>::default()),
         ("X3 (fenced)", Box::<x3_fenced::Fenced>::default()),
-        ("X4 (who has its turn has it, and X5: in order)", Box::<x4_alive::Alive>::default()),
+        ("X4 (holders have a live key, and X5: in order)", Box::<x4_alive::Alive>::default()),
         ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
-        ("A1 (nothing without a right)", Box::<a1_nothing_unasked::NothingUnasked>::default()),
+        ("A1 (permissions are enforced)", Box::<a1_nothing_unasked::NothingUnasked>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
         ("M1 (members)", Box::<m1_members::Members>::default()),
-        ("S1 (a state is whole)", Box::<s1_archives::Archives>::default()),
+        ("S1 (snapshots are complete)", Box::<s1_archives::Archives>::default()),
         ("V1 (levels)", Box::<v1_levels::Levels>::default()),
     ]
 }

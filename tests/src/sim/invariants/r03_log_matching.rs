@@ -48,7 +48,7 @@ impl LogMatching {
                 let new = || Known { digest: slot.digest, before: prev, holders: BTreeSet::new() };
                 let known = self.known.entry((slot.index, slot.term)).or_insert_with(new);
                 must((known.digest, known.before) == (slot.digest, prev), || {
-                    format!("entry {} of term {} is another one on m{member} than before", slot.index, slot.term)
+                    format!("entry {} of term {} differs on m{member}", slot.index, slot.term)
                 })?;
                 known.holders.insert(member);
             }
@@ -76,9 +76,7 @@ impl Invariant for LogMatching {
             // Entries must directly follow the message's index. This guards against a known raft-rs bug.
             Seen::Sent(message) if message.kind == MessageKind::Append => {
                 let follow = (message.index.0 + 1..).zip(&message.entries).all(|(due, entry)| entry.index.0 == due);
-                must(follow, || {
-                    format!("m{} appends entries behind {} that do not follow it", message.from, message.index)
-                })?;
+                must(follow, || format!("m{} appends non-consecutive entries after {}", message.from, message.index))?;
             }
             _ => {}
         }

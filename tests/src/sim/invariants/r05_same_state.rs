@@ -27,16 +27,13 @@ impl Invariant for SameState {
                 must(slot.index == before.next(), || format!("m{member} applied {} after {before}", slot.index))?;
                 let decided = truth.at(slot.index).map(|decided| decided.slot);
                 must(decided.is_none_or(|decided| decided == *slot), || {
-                    format!(
-                        "m{member} applied another entry {} than was applied before: {slot:?}, {decided:?}",
-                        slot.index
-                    )
+                    format!("m{member} applied a conflicting entry {}: {slot:?}, {decided:?}", slot.index)
                 })?;
                 let known = *self.outcomes.entry(slot.index).or_insert(*outcome);
                 // Only members with watchers collect changes. The oracle always does, and reports first.
                 let told = outcome.changes.is_none() || known.changes == outcome.changes;
                 must(told && known.rest == outcome.rest, || {
-                    format!("entry {} had another outcome on m{member}", slot.index)
+                    format!("entry {} had a different outcome on m{member}", slot.index)
                 })?;
             }
             _ => {}

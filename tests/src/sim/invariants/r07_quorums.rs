@@ -71,8 +71,10 @@ impl Invariant for Quorums {
             Seen::Decided(decided) => {
                 let index = decided.slot.index;
                 let (now, before) = truth.configs(index);
-                must(now.meets(before), || format!("entry {index}: a quorum of {before:?} misses one of {now:?}"))?;
-                must(decided.config.is_some() == decided.slot.change, || format!("entry {index} of raft's kind"))?;
+                must(now.meets(before), || format!("entry {index}: quorums of {before:?} and {now:?} do not overlap"))?;
+                must(decided.config.is_some() == decided.slot.change, || {
+                    format!("entry {index} has the wrong Raft entry type")
+                })?;
                 must(decided.config.as_ref().is_none_or(|config| config == now), || {
                     format!("entry {index} makes {now:?}, and {:?} is stored", decided.config)
                 })?;

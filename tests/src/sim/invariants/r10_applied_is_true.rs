@@ -16,17 +16,15 @@ impl Invariant for AppliedIsTrue {
             return Ok(());
         }
         let Some(decided) = truth.at(applied) else {
-            return Err(format!("m{member} says that it applied {applied}, which nobody did"));
+            return Err(format!("m{member} reports applied index {applied}, which was never committed"));
         };
         must(found.position == decided.position, || {
-            format!("m{member} applied {applied} and stands at {:?}, not at {:?}", found.position, decided.position)
+            format!("m{member} applied {applied} and is at {:?}, expected {:?}", found.position, decided.position)
         })?;
         let everything = KeyRange::From(Bytes::from_static(b"\0"));
         must(found.kvs == truth.read(&everything, decided.position.revision), || {
-            format!("m{member} says that it applied {applied}, but holds other keys than that makes")
+            format!("m{member} has the wrong keys for applied index {applied}")
         })?;
-        must(found.leases == decided.leases, || {
-            format!("m{member} says that it applied {applied}, but holds other leases than that makes")
-        })
+        must(found.leases == decided.leases, || format!("m{member} has the wrong leases for applied index {applied}"))
     }
 }

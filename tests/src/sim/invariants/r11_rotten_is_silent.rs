@@ -20,7 +20,7 @@ impl Invariant for RottenIsSilent {
                     message.kind,
                     MessageKind::AppendResponse | MessageKind::RequestVote | MessageKind::RequestVoteResponse
                 );
-                must(!promises, || format!("m{} with a rotten log says {:?}", message.from, message.kind))?;
+                must(!promises, || format!("m{} has a corrupt log but sends {:?}", message.from, message.kind))?;
             }
             _ => {}
         }

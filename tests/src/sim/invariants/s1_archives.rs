@@ -18,17 +18,19 @@ impl Invariant for Archives {
             Seen::Restored(found) => {
                 let (member, applied) = (found.member, found.applied);
                 if let Some(installed) = self.installed.take() {
-                    must(installed == (member, applied), || format!("m{member} holds the state behind {applied}"))?;
+                    must(installed == (member, applied), || {
+                        format!("m{member} unexpectedly holds the state of entry {applied}")
+                    })?;
                 }
                 let Some(decided) = truth.at(applied) else { return Ok(()) };
                 let table = &decided.table;
                 let members = found.members == table.list() && found.removed == table.removed;
-                must(members, || format!("m{member} holds another table of members than that of entry {applied}"))?;
+                must(members, || format!("m{member} has the wrong members for entry {applied}"))?;
                 must(found.config == table.config, || {
-                    format!("m{member} stands at {applied} with {:?}, not {:?}", found.config, table.config)
+                    format!("m{member} is at {applied} with {:?}, expected {:?}", found.config, table.config)
                 })?;
                 must(found.agreed == table.agreed && found.alarms == decided.alarms, || {
-                    format!("m{member} stands at {applied} with other versions or alarms: {:?}", found.alarms)
+                    format!("m{member} is at {applied} with the wrong versions or alarms: {:?}", found.alarms)
                 })?;
             }
             _ => {}

@@ -59,7 +59,7 @@ fn truth(history: &History) -> Truth {
     for seen in history {
         match seen {
             Seen::Founded(founders) => truth.found(founders),
-            Seen::Decided(decided) => truth.decide(decided).expect("a true history"),
+            Seen::Decided(decided) => truth.decide(decided).expect("a valid history"),
             _ => {}
         }
     }
@@ -160,7 +160,7 @@ const RAFT: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("R5", "watchers of one member were told something else", |history| {
+    ("R5", "one member's watchers get different events", |history| {
         at_last(history, |seen| match seen {
             Seen::Applied(_, _, Outcome { changes: Some(changes), .. }) => {
                 *changes ^= 1;
@@ -221,7 +221,7 @@ const RAFT: &[(&str, &str, Bend)] = &[
         let more = [leads(first), leads(last)].map(|standing| Seen::Standing(member, standing));
         and_then(history, [Seen::Started(started)].into_iter().chain(more))
     }),
-    ("R9", "one disk is said to be enough", |history| {
+    ("R9", "an entry commits on only one disk", |history| {
         at_last(history, |seen| match seen {
             Seen::Stored { holders, .. } => {
                 let last = holders.pop_last();
@@ -232,14 +232,14 @@ const RAFT: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("R11", "a member with a rotten log acknowledges", |mut history| {
+    ("R11", "a member with a corrupt log acknowledges", |mut history| {
         let place = history.iter().rposition(|seen| vote(seen).is_some())?;
         let (member, _, _) = vote(&history[place])?;
         history.insert(place, Seen::Damaged(member));
         Some(history)
     }),
-    ("R10", "a store has a key more", |history| restored(history, |kvs, _| kvs.push(KeyValue::default()))),
-    ("R10", "a store has a lease more", |history| {
+    ("R10", "a store has an extra key", |history| restored(history, |kvs, _| kvs.push(KeyValue::default()))),
+    ("R10", "a store has an extra lease", |history| {
         restored(history, |_, leases| leases.push((LeaseId(77), Grant { ttl_ms: 1, index: LogIndex(1) })))
     }),
 ];
@@ -274,7 +274,7 @@ const KEYS: &[(&str, &str, Bend)] = &[
         })?;
         and_then(history, [older])
     }),
-    ("K1", "a write is answered with another revision", |history| {
+    ("K1", "a write returns the wrong revision", |history| {
         at_last(history, |seen| match seen {
             Seen::Answered(_, Answer::Write { revision, .. }) => {
                 revision.0 += 1;
@@ -283,19 +283,19 @@ const KEYS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("K1", "a read finds a key less", |history| {
+    ("K1", "a read misses a key", |history| {
         at_last(history, |seen| match seen {
             Seen::Answered(_, Answer::Read { kvs, .. }) => kvs.pop().is_some(),
             _ => false,
         })
     }),
-    ("K1", "a linearizable read is old, though true", |history| {
+    ("K1", "a linearizable read is stale", |history| {
         let range = conclave_server::mvcc::KeyRange::From(Bytes::from_static(b"\0"));
         let call = Seen::Called(u64::MAX, Call::Read { range, linearizable: true });
         let old = Seen::Answered(u64::MAX, Answer::Read { revision: Revision(1), kvs: Vec::new() });
         and_then(history, [call, old])
     }),
-    ("K1", "a request is answered twice", |history| {
+    ("K1", "a request gets two responses", |history| {
         let answered = last(&history, |seen| matches!(seen, Seen::Answered(..)).then(|| seen.clone()))?;
         and_then(history, [answered])
     }),
@@ -346,7 +346,7 @@ const KEYS: &[(&str, &str, Bend)] = &[
             })
         })
     }),
-    ("K5", "what was replaced is another value", |history| {
+    ("K5", "a previous value is wrong", |history| {
         at_last_decided(history, |decided| {
             let mut prev = decided.changes.iter_mut().filter_map(|change| change.prev.as_mut());
             prev.any(|prev| {
@@ -355,7 +355,7 @@ const KEYS: &[(&str, &str, Bend)] = &[
             })
         })
     }),
-    ("K6", "a compaction takes a version too much", |history| {
+    ("K6", "a compaction removes a needed version", |history| {
         at_last(history, |seen| match seen {
             Seen::Past(read) => read.found.as_mut().is_ok_and(|found| found.pop().is_some()),
             _ => false,
@@ -370,7 +370,7 @@ const KEYS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("K7", "one member hashes otherwise", |history| {
+    ("K7", "one member has a different hash", |history| {
         at_last(history, |seen| match seen {
             Seen::Hashed { hash, .. } => {
                 *hash ^= 1;
@@ -434,14 +434,14 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         let more = [Seen::Standing(member, standing), Seen::Logged(member, vec![change]), Seen::Sent(sent)];
         and_then(history, more)
     }),
-    ("R7", "another configuration is stored than the change makes", |history| {
+    ("R7", "the stored configuration does not match the change", |history| {
         at_last_decided(history, |decided| {
             let of_raft = decided.config.is_some();
             decided.config = decided.config.as_ref().map(|_| voters(&[99]));
             of_raft
         })
     }),
-    ("M1", "a list of members is older than what was told before", |history| {
+    ("M1", "a member list is stale", |history| {
         let members = truth(&history).table().list();
         let call = Seen::Called(u64::MAX, Call::Members);
         let old = Seen::Answered(u64::MAX, Answer::Members { applied: LogIndex(0), members });
@@ -453,11 +453,11 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("M1", "a second folder runs under an id", |history| {
+    ("M1", "a second data directory uses an ID", |history| {
         let started = started(&history)?;
         and_then(history, [Seen::Started(Started { incarnation: started.incarnation ^ 1, ..started })])
     }),
-    ("S1", "a state forgets who was removed", |history| {
+    ("S1", "a snapshot omits a removed member", |history| {
         at_last(history, |seen| match seen {
             Seen::Restored(found) if found.applied > LogIndex(0) => found.removed.pop_last().is_some(),
             _ => false,
@@ -472,7 +472,7 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("S1", "a state is of another entry than was put in", |history| {
+    ("S1", "the installed state is from the wrong entry", |history| {
         let found = last(&history, |seen| match seen {
             Seen::Restored(found) if found.applied > LogIndex(1) => Some(found.clone()),
             _ => None,
@@ -535,7 +535,7 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
 ];
 
 const LOCKS: &[(&str, &str, Bend)] = &[
-    ("X4", "somebody has its turn before it has its place", |history| {
+    ("X4", "a lock is granted before its key exists", |history| {
         at_last(history, |seen| match seen {
             Seen::Turned { token, revision, .. } => {
                 *revision = Revision(token.0 - 1);
@@ -544,7 +544,7 @@ const LOCKS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("X6", "an observer sees a holder of before", |history| {
+    ("X6", "an observer sees an earlier holder", |history| {
         let observer = last(&history, |seen| match seen {
             Seen::Watch(watcher, Watch::Opened { wish, .. }) if wish.range == holders::line() => Some(*watcher),
             _ => None,
@@ -586,14 +586,14 @@ fn verdict(mut judge: Judge, history: &History) -> Result<(), String> {
 fn real_histories_pass_and_falsified_ones_fail() {
     let histories = histories();
     for history in &histories {
-        assert_eq!(verdict(Judge::new(), history), Ok(()), "a history as it was");
+        assert_eq!(verdict(Judge::new(), history), Ok(()), "an unmodified history");
     }
     let (mut refused, mut problems) = (0, Vec::<String>::new());
     for (family, what, bend) in
         RAFT.iter().chain(KEYS).chain(watches::BENDS).chain(CLUSTERS).chain(LOCKS).chain(users::BENDS)
     {
         let bent: Vec<_> = histories.iter().filter_map(|history| bend(history.clone())).collect();
-        problems.extend(bent.is_empty().then(|| format!("{family}: no history can be bent so that {what}")));
+        problems.extend(bent.is_empty().then(|| format!("{family}: no history can be falsified so that {what}")));
         for history in &bent {
             let verdict = verdict(Judge::of(&format!("{family} ")), history);
             problems.extend(verdict.is_ok().then(|| format!("{family} accepts that {what}")));
@@ -601,5 +601,5 @@ fn real_histories_pass_and_falsified_ones_fail() {
         }
     }
     assert!(problems.is_empty(), "{problems:#?}");
-    println!("{refused} bent histories refused, {} accepted as they were", histories.len());
+    println!("{refused} falsified histories rejected, {} originals accepted", histories.len());
 }

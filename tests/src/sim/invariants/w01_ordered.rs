@@ -16,7 +16,7 @@ impl Invariant for Ordered {
         let last = self.0.entry(*watcher).or_default();
         for event in events {
             let at = event_revision(event);
-            must(at >= *last, || format!("watcher {watcher} is told of {at} after {last}"))?;
+            must(at >= *last, || format!("watcher {watcher} got revision {at} after {last}"))?;
             *last = at;
         }
         must(*last <= *revision, || format!("watcher {watcher}: a header at {revision} for events up to {last}"))

@@ -18,7 +18,7 @@ impl Invariant for Unique {
         for event in events {
             let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
             let at = event_revision(event);
-            must(told.insert((at, key.clone())), || format!("watcher {watcher} is told twice of {key:?} at {at}"))?;
+            must(told.insert((at, key.clone())), || format!("watcher {watcher} got {key:?} at {at} twice"))?;
         }
         Ok(())
     }

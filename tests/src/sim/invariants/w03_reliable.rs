@@ -25,11 +25,11 @@ impl Owed {
             for change in changes {
                 let event = told.next().and_then(|event| Some((event_revision(event), &event.kv.as_ref()?.key)));
                 must(event == Some((at, &change.kv.key)), || {
-                    format!("told {event:?}, owed {:?} of {at}, from {} on", change.kv.key, self.next)
+                    format!("got {event:?}, expected {:?} at {at}, starting from {}", change.kv.key, self.next)
                 })?;
             }
         }
-        must(told.next().is_none(), || "an event came that is not owed".to_owned())?;
+        must(told.next().is_none(), || "unexpected event".to_owned())?;
         self.next = last.next();
         Ok(())
     }

@@ -18,7 +18,7 @@ impl Invariant for Resumable {
                 let start = self.0.get(watcher).copied().unwrap_or_default();
                 for event in events {
                     let at = event_revision(event);
-                    must(at >= start, || format!("watcher {watcher} went on at {start} and is told of {at}"))?;
+                    must(at >= start, || format!("watcher {watcher} resumed at {start} but got {at}"))?;
                 }
             }
             _ => {}

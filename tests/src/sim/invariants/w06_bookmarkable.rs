@@ -34,7 +34,7 @@ impl Invariant for Bookmarkable {
                 for event in events {
                     let at = event_revision(event);
                     must(at > place.progress, || {
-                        format!("watcher {watcher} is told of {at} after progress at {}", place.progress)
+                        format!("watcher {watcher} got {at} after progress at {}", place.progress)
                     })?;
                     place.told = place.told.max(at);
                 }
@@ -42,7 +42,7 @@ impl Invariant for Bookmarkable {
             Watch::Progress { revision } => {
                 let owed = place.wish.as_ref().and_then(|wish| truth.owed(wish, place.told.next()).next());
                 must(owed.as_ref().is_none_or(|(at, _)| at > revision), || {
-                    format!("watcher {watcher} has progress at {revision}, but was told up to {} only", place.told)
+                    format!("watcher {watcher} has progress at {revision}, but events only up to {}", place.told)
                 })?;
                 place.progress = place.progress.max(*revision);
             }

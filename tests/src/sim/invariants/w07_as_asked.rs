@@ -14,15 +14,17 @@ pub(super) struct AsAsked(BTreeMap<WatcherId, Wish>);
 fn judge(event: &Event, wish: &Wish, truth: &Truth) -> Verdict {
     let (at, kv) = (event_revision(event), event.kv.clone().unwrap_or_default());
     let put = event.r#type() == EventType::Put;
-    must(if put { !wish.no_put } else { !wish.no_delete }, || format!("told of a {:?}", event.r#type()))?;
+    must(if put { !wish.no_put } else { !wish.no_delete }, || format!("got a filtered {:?} event", event.r#type()))?;
     let replaced = truth.change(at, &kv.key).and_then(|change| change.prev.as_ref());
     must(!put || (kv.create_revision == kv.mod_revision) == replaced.is_none(), || {
-        format!("told that {:?} was made at {} when it became another at {at}", kv.key, kv.create_revision)
+        format!("{:?} has the wrong create revision {} in its change at {at}", kv.key, kv.create_revision)
     })?;
     // The previous value may be gone if the change's own revision is compacted.
     let gone = event.prev_kv.is_none() && at <= truth.position().compacted;
     let owed = replaced.filter(|_| wish.prev_kv && !gone);
-    must(event.prev_kv.as_ref() == owed, || format!("told that {at} replaced {:?}, not {owed:?}", event.prev_kv))
+    must(event.prev_kv.as_ref() == owed, || {
+        format!("the previous value at {at} is {:?}, expected {owed:?}", event.prev_kv)
+    })
 }
 
 impl Invariant for AsAsked {

@@ -24,7 +24,7 @@ impl Invariant for NotBefore {
         };
         let start = self.0.get(watcher).copied().unwrap_or_default();
         must(first.is_none_or(|first| first >= start), || {
-            format!("watcher {watcher} began at {start}, and is told of {first:?}: {watch:?}")
+            format!("watcher {watcher} started at {start} but got {first:?}: {watch:?}")
         })
     }
 }

@@ -26,13 +26,13 @@ impl Invariant for Compacted {
             *place = Place { next: *start, ended: false };
             return Ok(());
         }
-        must(!place.ended, || format!("watcher {watcher} was ended by a compaction, and is told {watch:?}"))?;
+        must(!place.ended, || format!("watcher {watcher} was canceled by a compaction but got {watch:?}"))?;
         match watch {
             Watch::Created { revision } if place.next == Revision(0) => place.next = revision.next(),
             Watch::Told { events, .. } => place.next = events.last().map_or(place.next, event_revision).next(),
             Watch::Compacted { compacted } => {
                 must(place.next < *compacted && *compacted <= truth.position().compacted, || {
-                    format!("watcher {watcher} is told of a compaction at {compacted}, and needs {}", place.next)
+                    format!("watcher {watcher} got a compaction at {compacted} but needs {}", place.next)
                 })?;
                 place.ended = true;
             }

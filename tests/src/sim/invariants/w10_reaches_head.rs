@@ -30,7 +30,7 @@ impl Invariant for ReachesHead {
             Seen::Settled(_) => {
                 for (watcher, (wish, next)) in &self.0 {
                     let owed = truth.owed(wish, *next).next().map(|(at, _)| at);
-                    must(owed.is_none(), || format!("watcher {watcher} of {wish:?} was never told of {owed:?}"))?;
+                    must(owed.is_none(), || format!("watcher {watcher} of {wish:?} never got {owed:?}"))?;
                 }
             }
             _ => {}

@@ -22,8 +22,6 @@ impl Invariant for NeverBack {
             Watch::Compacted { .. } => return Ok(()),
         };
         let before = self.0.insert(*watcher, revision).unwrap_or_default();
-        must(revision >= before, || {
-            format!("the member of watcher {watcher} stood at {before}, and stands at {revision}")
-        })
+        must(revision >= before, || format!("the member of watcher {watcher} went back from {before} to {revision}"))
     }
 }

@@ -18,7 +18,7 @@ impl Invariant for True {
                 let kind = if change.kind == Kind::Delete { EventType::Delete } else { EventType::Put };
                 event.kv.as_ref() == Some(&change.kv) && event.r#type() == kind
             });
-            must(same, || format!("watcher {watcher} is told {event:?}, and what happened is {change:?}"))?;
+            must(same, || format!("watcher {watcher} got {event:?}, but the change was {change:?}"))?;
         }
         Ok(())
     }

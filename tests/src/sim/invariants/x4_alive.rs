@@ -22,10 +22,10 @@ impl Invariant for Alive {
         let Seen::Turned { key, token, revision } = seen else { return Ok(()) };
         let stands = truth.read(&KeyRange::One(key.clone()), *revision).pop();
         must(stands.is_some_and(|kv| kv.create_revision == token.0 && kv.lease != 0), || {
-            format!("token {token} has its turn at {revision}, and no key")
+            format!("token {token} acquired the lock at {revision} without a key")
         })?;
         let places = truth.read(&holders::line(), *revision).into_iter().map(|kv| kv.create_revision);
         let first = places.filter(|place| !self.released.contains(place)).min();
-        must(first == Some(token.0), || format!("token {token} has its turn at {revision} before {first:?}"))
+        must(first == Some(token.0), || format!("token {token} acquired the lock at {revision} before {first:?}"))
     }
 }

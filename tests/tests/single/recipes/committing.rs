@@ -91,7 +91,7 @@ impl Banks {
 }
 
 /// The coordinator crashes, or wakes up after another has recovered; a participant crashes, or the store is gone.
-pub(crate) async fn all_or_none_with_a_fault_at_each_step(store: Store) {
+pub(crate) async fn a_commit_is_atomic_with_a_fault_at_each_step(store: Store) {
     let (mut banks, mut outcomes) = (Banks::new(store, false).await, BTreeMap::<_, u32>::new());
     for (three_phases, amount) in [(false, 1), (false, TOO_MUCH), (true, 1)] {
         banks.options.three_phases = three_phases;
@@ -144,7 +144,7 @@ pub(crate) async fn a_recovery_may_crash_at_each_step(store: Store) {
     }
 }
 
-pub(crate) async fn what_is_blocked_says_so(store: Store) {
+pub(crate) async fn a_blocked_transaction_is_reported(store: Store) {
     let banks = Banks::new(store, false).await;
     let whole = banks.coordinator(&Steps::default()).await.unwrap();
     assert!(matches!(whole.run(&banks.rescuer, "0", &[("north", json!([]))]).await, Err(Error::NoSuch(_))));
@@ -187,7 +187,7 @@ async fn a_late_abandoned_begin_blocks_nothing() {
     assert_eq!(banks.settled().await, 1_000);
 }
 
-pub(crate) async fn the_time_out_rule_is_right_unless_they_are_cut_apart(store: Store) {
+pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Store) {
     let banks = Banks::new(store, true).await;
     let [east, west] = BANKS.map(|bank| banks.open(bank));
     for at in 0.. {
@@ -233,7 +233,7 @@ impl Step for Stepping<Letter> {
     }
 }
 
-pub(crate) async fn a_saga_goes_on_after_a_crash_at_each_step(store: Store) {
+pub(crate) async fn a_saga_resumes_after_a_crash_at_each_step(store: Store) {
     let (written, rescuer) = (Arc::<Mutex<Vec<char>>>::default(), store.lasting().await);
     let saga = async |steps: &Steps| {
         let options = SagaOptions { attempts: 2, pause: Duration::ZERO, ..Default::default() };

@@ -45,7 +45,7 @@ fn conflicts<T: Debug>(result: Result<T, Error>) {
     assert!(matches!(result, Err(Error::Conflict)), "{result:?}");
 }
 
-pub(crate) async fn all_have_what_was_written(store: Store) {
+pub(crate) async fn all_instances_see_a_written_value(store: Store) {
     let (mut one, other) = (open(&store, "a").await, open(&store, "b").await);
     let first = one.current();
     assert_eq!((first.value.calls, first.revision), (1, 0));
@@ -62,7 +62,7 @@ pub(crate) async fn all_have_what_was_written(store: Store) {
     conflicts(one.write(&limits(7), &seen).await);
 }
 
-pub(crate) async fn what_other_tools_write_wrongly_is_not_taken(store: Store) {
+pub(crate) async fn invalid_external_writes_are_rejected(store: Store) {
     let mut config = open(&store, "a").await;
     config.write(&limits(5), &config.current()).await.unwrap();
     let value = format!("{}/value", store.name);
@@ -92,7 +92,7 @@ pub(crate) async fn what_other_tools_write_wrongly_is_not_taken(store: Store) {
     assert_eq!(open(&store, "late").await.current().value.calls, 10);
 }
 
-pub(crate) async fn former_versions_come_back(store: Store) {
+pub(crate) async fn earlier_versions_can_be_restored(store: Store) {
     let config = open(&store, "a").await;
     let mut revisions = Vec::new();
     for calls in 2..=7 {
@@ -122,7 +122,7 @@ pub(crate) async fn former_versions_come_back(store: Store) {
     assert_eq!(history.len(), 3);
 }
 
-pub(crate) async fn some_have_the_next_value_before_others(store: Store) {
+pub(crate) async fn a_staged_value_reaches_some_instances_first(store: Store) {
     let mut instances = Vec::new();
     for n in 0..40 {
         instances.push(open(&store, &format!("instance-{n}")).await);
@@ -160,7 +160,7 @@ pub(crate) async fn some_have_the_next_value_before_others(store: Store) {
     }
 }
 
-pub(crate) async fn who_was_away_reads_what_stands_now(store: Store) {
+pub(crate) async fn a_reconnected_reader_gets_the_current_value(store: Store) {
     let mut config = open(&store, "a").await;
     config.write(&limits(5), &config.current()).await.unwrap();
     store.link.go_away();

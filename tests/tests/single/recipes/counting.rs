@@ -33,7 +33,7 @@ async fn count_aloud(counter: &Counter, answered: watch::Sender<i64>) -> Vec<i64
     soon("counting", callers.join_all()).await.into_iter().flatten().collect()
 }
 
-pub(crate) async fn many_count_at_once(store: Store) {
+pub(crate) async fn concurrent_additions_are_all_counted(store: Store) {
     let counter = store.client.counter(&*store.name);
     let totals = count(&counter).await.into_iter().collect::<BTreeSet<_>>();
     assert_eq!(totals, (1..=CALLERS * CALLS).collect(), "each total is returned once");
@@ -41,7 +41,7 @@ pub(crate) async fn many_count_at_once(store: Store) {
     assert_eq!(store.client().await.counter(&*store.name).get().await.unwrap(), CALLERS * CALLS - 1_000);
 }
 
-pub(crate) async fn additions_whose_answer_is_lost_are_done_once(store: Store) {
+pub(crate) async fn an_addition_with_a_lost_response_applies_once(store: Store) {
     let counter = store.client.counter(&*store.name);
     counter.get().await.unwrap();
     for n in 1..=20 {
@@ -61,7 +61,7 @@ pub(crate) async fn additions_whose_answer_is_lost_are_done_once(store: Store) {
     assert_eq!(counter.get().await.unwrap(), 120 + CALLERS * CALLS);
 }
 
-pub(crate) async fn counting_goes_on_when_the_server_was_away(store: Store) {
+pub(crate) async fn counting_resumes_after_a_disconnect(store: Store) {
     let counter = store.client.counter(&*store.name);
     let watching = Options::new([store.endpoint.clone()]).connect().await.unwrap().counter(&*store.name);
     let (tells, mut answered) = watch::channel(0);
@@ -78,7 +78,7 @@ pub(crate) async fn counting_goes_on_when_the_server_was_away(store: Store) {
 }
 
 /// The delayed request arrives after its sender has retried.
-pub(crate) async fn additions_that_come_late_are_not_done(store: Store) {
+pub(crate) async fn a_delayed_duplicate_addition_is_ignored(store: Store) {
     let counter = store.client.counter(&*store.name);
     assert_eq!(counter.add(1).await.unwrap(), 1);
     store.link.delay_request();
@@ -87,7 +87,7 @@ pub(crate) async fn additions_that_come_late_are_not_done(store: Store) {
     assert_eq!(counter.get().await.unwrap(), 4);
 }
 
-pub(crate) async fn a_counter_that_was_deleted_begins_anew(store: Store) {
+pub(crate) async fn a_deleted_counter_restarts(store: Store) {
     let counter = store.client.counter(&*store.name);
     assert_eq!(counter.add(5).await.unwrap(), 5);
     store.link.lose_answer();
@@ -96,7 +96,7 @@ pub(crate) async fn a_counter_that_was_deleted_begins_anew(store: Store) {
     assert_eq!(counter.add(2).await.unwrap(), 2);
 }
 
-pub(crate) async fn numbers_are_told_once(store: Store) {
+pub(crate) async fn sequence_numbers_are_unique(store: Store) {
     let sequence = store.client.sequence(&*store.name);
     let mut callers = JoinSet::new();
     for _ in 0..CALLERS {

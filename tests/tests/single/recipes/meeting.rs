@@ -5,7 +5,7 @@ use tokio::task::JoinSet;
 
 use super::{Store, soon};
 
-pub(crate) async fn a_gate_lets_nobody_go_before_it_is_open(store: Store) {
+pub(crate) async fn a_gate_blocks_until_opened(store: Store) {
     let gate = store.client.barrier(&*store.name);
     let waits = || {
         let gate = gate.clone();
@@ -67,7 +67,7 @@ pub(crate) async fn rounds_begin_and_end_together(store: Store) {
     soon("rounds", members.join_all()).await;
 }
 
-pub(crate) async fn who_dies_in_a_round_is_not_waited_for(store: Store) {
+pub(crate) async fn a_round_does_not_wait_for_a_dead_participant(store: Store) {
     let (one, other) = (store.lasting().await, store.session().await);
     let (one, dies) = (one.double_barrier(&*store.name, 2), other.double_barrier(&*store.name, 2));
     let (entered, dead) = soon("a round", async { tokio::join!(one.enter(), dies.enter()) }).await;
@@ -80,7 +80,7 @@ pub(crate) async fn who_dies_in_a_round_is_not_waited_for(store: Store) {
     assert!(matches!(soon("the dead participant", dies.enter()).await, Err(Error::SessionLost)));
 }
 
-pub(crate) async fn who_dies_while_it_waits_is_told(store: Store) {
+pub(crate) async fn a_waiter_is_notified_of_its_lost_session(store: Store) {
     let session = store.lasting().await;
     let barrier = session.double_barrier(&*store.name, 2);
     let waits = || {

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{Store, committing::Letter, drive, soon, steps::Steps};
 
-pub(crate) async fn shards_move_when_their_owner_has_let_go(store: Store) {
+pub(crate) async fn shards_move_after_their_owner_releases_them(store: Store) {
     let assigner = Assigner::declare(&store.client, "a", 100).await.unwrap();
     let (session, other) = (store.lasting().await, store.lasting().await);
     let mut anna = assigner.join(&session, "anna", 1).await.unwrap();
@@ -72,7 +72,7 @@ pub(crate) async fn a_ring_moves_by_plan_and_caches_follow(store: Store) {
     }
 }
 
-pub(crate) async fn stm_runs_again_as_its_isolation_says(store: Store) {
+pub(crate) async fn stm_retries_according_to_its_isolation_level(store: Store) {
     use Isolation::{Serializable, Snapshot};
     for (isolation, between, expected) in [
         (Serializable, "read", 2),
@@ -101,7 +101,7 @@ pub(crate) async fn stm_runs_again_as_its_isolation_says(store: Store) {
     }
 }
 
-pub(crate) async fn many_share_one_rate(store: Store) {
+pub(crate) async fn clients_share_one_rate_limit(store: Store) {
     let limiter =
         RateLimiter::declare(&store.client, "l", Rate { permits: 1, per_ms: 3_600_000, burst: 7 }).await.unwrap();
     let all = join_all((0..20).map(|_| limiter.try_acquire(1))).await;
@@ -109,7 +109,7 @@ pub(crate) async fn many_share_one_rate(store: Store) {
     assert!(matches!(limiter.acquire(8).await, Err(Error::BadArgument(_))));
 }
 
-pub(crate) async fn all_by_the_command_line(store: Store) {
+pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
     for (line, expected) in [
         ("queue put q a", Err("there is no queue")),
         ("queue create q --max-attempts=1 --max-jobs=101", Ok("")),
@@ -149,7 +149,7 @@ pub(crate) async fn all_by_the_command_line(store: Store) {
 }
 
 /// The documentation page is the golden file.
-pub(crate) async fn keys_are_as_their_page_says(store: Store) {
+pub(crate) async fn key_layouts_match_the_documentation(store: Store) {
     let (steps, session) = (Steps::default(), store.lasting().await);
     let still = &steps.around(store.client.clone());
     let queue = Queue::declare(still, "q", Default::default()).await.unwrap();

@@ -19,7 +19,7 @@ fn bodies(claims: &[Claim]) -> String {
     claims.iter().map(|claim| String::from_utf8_lossy(&claim.body)).collect()
 }
 
-pub(crate) async fn jobs_come_by_priority_order_and_time(store: Store) {
+pub(crate) async fn jobs_follow_priority_order_and_delay(store: Store) {
     let queue = Queue::declare(&store.client, "q", PATIENT).await.unwrap();
     let mut worker = queue.worker(&store.lasting().await);
     queue.put(&[Job::new("b"), Job::new("never").delay(Duration::MAX), Job::new("c")]).await.unwrap();
@@ -35,7 +35,7 @@ pub(crate) async fn jobs_come_by_priority_order_and_time(store: Store) {
     assert_eq!(queue.length().await.unwrap(), Length { delayed: 1, claimed: 1, ..Length::default() });
 }
 
-pub(crate) async fn a_queue_refuses_what_does_not_fit(store: Store) {
+pub(crate) async fn a_queue_enforces_its_limits(store: Store) {
     assert!(matches!(Queue::open(&store.client, "q").await, Err(Error::NoSuch(_))));
     let queue = Queue::declare(&store.client, "q", PATIENT).await.unwrap();
     assert!(matches!(Topic::open(&store.client, "q").await, Err(Error::Foreign { .. })));
@@ -59,7 +59,7 @@ pub(crate) async fn a_queue_refuses_what_does_not_fit(store: Store) {
     soon("forgetting", async { while put().await == first {} }).await;
 }
 
-pub(crate) async fn poison_ends_as_a_dead_letter_and_alone(store: Store) {
+pub(crate) async fn only_the_poison_job_becomes_a_dead_letter(store: Store) {
     let queue = Queue::declare(&store.client, "q", PATIENT).await.unwrap();
     let ids = queue.put(&["a", "!", "b"].map(Job::new)).await.unwrap();
     for expected in ["a!b", "a!b", "a", "!", "b"] {
@@ -94,7 +94,7 @@ pub(crate) async fn a_slow_worker_loses_its_job(store: Store) {
 }
 
 /// Uses more claims than one sweep reads.
-pub(crate) async fn all_claims_of_a_dead_worker_come_back(store: Store) {
+pub(crate) async fn all_claims_of_a_dead_worker_are_requeued(store: Store) {
     let queue = Queue::declare(&store.client, "q", QueueOptions { max_jobs: 2_000, ..PATIENT }).await.unwrap();
     let session = store.lasting().await;
     let mut worker = queue.worker(&session);
@@ -119,7 +119,7 @@ pub(crate) async fn an_empty_queue_costs_nothing(store: Store) {
 }
 
 /// Consumers join, leave and die, while records wait.
-pub(crate) async fn a_group_handles_all_in_order_and_moves_little(store: Store) {
+pub(crate) async fn a_group_consumes_in_order_with_minimal_rebalancing(store: Store) {
     const PARTITIONS: usize = 60;
     let topic =
         &Topic::declare(&store.client, "t", TopicOptions { partitions: 60, ..Default::default() }).await.unwrap();
@@ -176,7 +176,7 @@ pub(crate) async fn a_group_handles_all_in_order_and_moves_little(store: Store) 
     assert_eq!(*handled.borrow(), [36; PARTITIONS]);
 }
 
-pub(crate) async fn who_is_overtaken_by_retention_is_told(store: Store) {
+pub(crate) async fn a_consumer_overtaken_by_retention_is_notified(store: Store) {
     let options = TopicOptions { partitions: 1, keep_records: 4, ..Default::default() };
     let (topic, session) = (Topic::declare(&store.client, "t", options).await.unwrap(), store.lasting().await);
     let (mut consumer, record) = (topic.consumer(&session, "g", "c").await.unwrap(), [Record::new("k", "v")]);

@@ -1,4 +1,4 @@
-//! The operator's trials, in the Kubernetes that `scripts/lab.sh` begins.
+//! Runs the operator's scenarios in the Kubernetes cluster that `scripts/lab.sh` starts.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,40 +16,40 @@ use serde_json::json;
     about = "Takes a cluster through everything that clusters go through, under load, and judges what clients saw"
 )]
 struct Args {
-    /// Of the load, and of when the operator is killed.
+    /// Seed for the load and for the timing of operator kills.
     #[arg(long)]
     seed: Option<u64>,
-    /// Only these parts of it.
+    /// Run only these parts.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
-    /// So many clusters in the part of that name.
+    /// Number of clusters in the `many` part.
     #[arg(long, default_value_t = 200)]
     many: usize,
-    /// Where pictures of the dashboards go; into the lab's own folder, if nothing is said.
+    /// Directory for dashboard images; the lab's directory by default.
     #[arg(long)]
     pictures: Option<PathBuf>,
-    /// Leave the operator alone; otherwise it is killed every few seconds.
+    /// Do not kill the operator every few seconds.
     #[arg(long)]
     calm: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Operator and cluster by their charts, and the rights that they need.
+    /// Install the operator and a cluster from the charts, and check their permissions.
     Charts,
     /// Alerts and dashboards, on a real Prometheus.
     Watched,
-    /// Everything that a cluster goes through, under load.
+    /// The full cluster lifecycle under load.
     Life,
-    /// A node that is gone, and a majority that is gone for good.
+    /// Loss of a node, and permanent loss of a majority.
     Loss,
-    /// A backup, and a cluster that begins with it.
+    /// A backup, and a cluster restored from it.
     Restore,
-    /// What people get wrong, and whether they are told.
+    /// Common user errors and their reporting.
     Mistakes,
-    /// A Kubernetes that stores in a cluster which the operator runs.
+    /// A Kubernetes API server backed by an operator-managed cluster.
     Circle,
-    /// Hundreds of clusters, and what the operator needs for them.
+    /// The operator's resource use with hundreds of clusters.
     Many,
 }
 
@@ -59,7 +59,7 @@ async fn main() -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
     let seed = args.seed.unwrap_or(now);
     println!("seed {seed}");
-    let state = PathBuf::from(std::env::var_os("LAB_STATE").context("this runs in `scripts/lab.sh`")?);
+    let state = PathBuf::from(std::env::var_os("LAB_STATE").context("run this through `scripts/lab.sh`")?);
     let client = kube::Client::try_default().await?;
     let does = |part| args.only.is_empty() || args.only.contains(&part);
     if does(Part::Charts) {
@@ -73,10 +73,10 @@ async fn main() -> Result<()> {
     if does(Part::Life) {
         let killed = operated(&state, kills, live(&Subject::new(&client, "default", "orders"), seed)).await?;
         println!("the operator was killed {killed} times\n");
-        ensure!(args.calm || killed > 10, "the operator was left in peace");
+        ensure!(args.calm || killed > 10, "the operator was killed too rarely");
     }
     if does(Part::Loss) {
-        // It gives up on nobody whom it has not missed for long itself, so it has to live as long.
+        // The operator replaces a member only after it has observed the full timeout itself, so it must not be killed.
         operated(&state, None, lose(&Subject::new(&client, "default", "books"))).await?;
     }
     if does(Part::Restore) {
@@ -92,23 +92,23 @@ async fn main() -> Result<()> {
         operated(&state, None, many::look_after(&client, &state, args.many)).await?;
     }
     let log = std::fs::read_to_string(state.join("logs/apiserver.log"))?;
-    ensure!(!log.contains("Cache consistency check failed"), "the API server saw something else than its store has");
+    ensure!(!log.contains("Cache consistency check failed"), "the API server's cache differed from its store");
     Ok(())
 }
 
-/// Has an operator at work meanwhile. How often it was killed, if `kills` has a seed for that.
+/// Runs a scenario with an operator, killed at random if `kills` has a seed. Returns the number of kills.
 async fn operated(state: &Path, kills: Option<u64>, trial: impl Future<Output = Result<()>>) -> Result<usize> {
     let operator = Operator::start(state, kills)?;
-    trial.await.with_context(|| format!("the operator logged last:\n{}", operator.log()))?;
+    trial.await.with_context(|| format!("last operator log lines:\n{}", operator.log()))?;
     Ok(operator.kills())
 }
 
-/// The load knows no TLS; what has it is tried by the charts.
+/// The load generator has no TLS support; the chart scenarios cover TLS.
 fn plain() -> serde_json::Value {
     json!({ "version": env!("CARGO_PKG_VERSION"), "tls": { "mode": "Disabled" } })
 }
 
-/// Images are there, so this is for the machine.
+/// Images are already present, so this only allows for a slow machine.
 const FROM_NOTHING: Duration = Duration::from_secs(300);
 
 async fn begin(subject: &Subject, spec: serde_json::Value) -> Result<()> {
@@ -133,12 +133,12 @@ async fn close_circle(subject: &Subject) -> Result<()> {
 async fn live(subject: &Subject, seed: u64) -> Result<()> {
     let began = Instant::now();
     begin(subject, plain()).await?;
-    println!("{:>6.1} s  three members, from nothing", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  created three members", began.elapsed().as_secs_f32());
     trials::refusals(subject).await?;
     let load = Load::start(&subject.url().await?, seed);
     let rows = trials::all(subject).await?;
     let seen = load.judge().await?;
-    println!("\nlongest time in which nobody could write or read what is new:");
+    println!("\nlongest outage of writes and linearizable reads:");
     for row in rows {
         println!("{:>6.2} s  {}", seen.longest_silence(row.from, row.to)?.as_secs_f32(), row.what);
     }
@@ -149,7 +149,7 @@ async fn live(subject: &Subject, seed: u64) -> Result<()> {
 /// As a user does it: `conclave-operator crd | kubectl apply --server-side -f -`.
 fn define() -> Result<()> {
     let mut crd = Command::new("conclave-operator").arg("crd").stdout(Stdio::piped()).spawn()?;
-    let definitions = crd.stdout.take().context("it is piped")?;
+    let definitions = crd.stdout.take().context("stdout is not piped")?;
     let applied = Command::new("kubectl").args(["apply", "--server-side", "-f", "-"]).stdin(definitions).status()?;
     ensure!(crd.wait()?.success() && applied.success(), "the definitions were refused");
     let established = [

@@ -1,4 +1,4 @@
-//! `make leases`: what clients feel of many leases that run out at once.
+//! `make leases`: measures client latency while many leases expire together.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use conclave_tests::bench::{
     leases::{Plan, markdown, run},
 };
 
-/// Until all are gone, from the first one on; and times the quiet 99th percentile.
+/// Limits on the time from first to last expiry, and on p99 latency relative to the baseline.
 const MOST: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
 
 #[derive(Debug, Parser)]
@@ -17,10 +17,10 @@ const MOST: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
 struct Args {
     #[arg(long, default_value_t = 100_000)]
     leases: i64,
-    /// Seconds that each lives; more than granting them takes twice, or some are noted as half gone.
+    /// Lease TTL in seconds. Use more than twice the time to grant them all, or some are checkpointed.
     #[arg(long, default_value_t = 60)]
     ttl: i64,
-    /// Keys in another order than their leases, as those with random names are; that makes a page of its own.
+    /// Order keys differently from their leases, as with random names. Writes a separate page.
     #[arg(long)]
     scattered: bool,
     /// Puts a second.
@@ -28,10 +28,10 @@ struct Args {
     rate: u64,
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Rounds of the real etcd, which takes three minutes or more for each.
+    /// Rounds against etcd, each of which takes at least three minutes.
     #[arg(long, default_value_t = 1)]
     etcd_rounds: u32,
-    /// Where JSON and table go; nowhere if absent.
+    /// Directory for the JSON and the table; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
 }

@@ -1,8 +1,6 @@
-//! What the raft log costs on this machine's disk: batches a second, latency, and CPU a batch, with every batch synced.
+//! Measures the Raft log's throughput, latency and CPU time per batch, syncing every batch.
 //!
-//!     log_bench [--dir DIR] [--batches N] [--entries N] [--bytes N]
-//!
-//! The folder must lie on the disk that is meant, not on a memory file system. It is left empty.
+//! The directory must be on the disk under test, not on a memory file system. It is left empty.
 
 use std::{fs, path::PathBuf, time::Instant};
 
@@ -22,10 +20,10 @@ struct Options {
     dir: PathBuf,
     #[arg(long, default_value_t = 20_000)]
     batches: u64,
-    /// Entries of a batch.
+    /// Entries per batch.
     #[arg(long, default_value_t = 64)]
     entries: u64,
-    /// Bytes of an entry.
+    /// Entry size in bytes.
     #[arg(long, default_value_t = 256)]
     bytes: usize,
 }
@@ -52,7 +50,7 @@ fn main() -> anyhow::Result<()> {
         let _ = store.persist(&LogBatch { ready, entries, ..LogBatch::default() })?;
         let persisted = Instant::now();
         store.prepare()?;
-        // The state machine's flushes let the log go at about this distance.
+        // State machine flushes truncate the log at about this distance.
         if ready.is_multiple_of(1_000) {
             store.cut_below(LogIndex(first.saturating_sub(2_000 * options.entries).max(1)))?;
         }

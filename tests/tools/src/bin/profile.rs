@@ -12,7 +12,7 @@ struct Args {
     /// Seconds of each load.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
-    /// The folder that has performance.md, for tables and pictures; they are only printed if absent.
+    /// Directory of performance.md, for tables and charts; by default they are only printed.
     #[arg(long)]
     docs: Option<PathBuf>,
 }

@@ -1,10 +1,10 @@
-//! Damages the files of a real member, one at a time; no answer may be wrong.
+//! Corrupts a real member's files one at a time, and checks that no response is wrong.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use conclave_tests::rot::Report;
 
-/// Damages of one member; then another is made.
+/// Number of corruptions before a new member is created.
 const ROUND: usize = 200;
 
 #[derive(Debug, Parser)]
@@ -12,10 +12,10 @@ const ROUND: usize = 200;
 struct Args {
     #[arg(long, default_value_t = 2 * ROUND)]
     damages: usize,
-    /// Damage one of three members, which is to heal by itself; otherwise one that is alone.
+    /// Corrupt one of three members and expect self-repair, instead of using a single member.
     #[arg(long)]
     heal: bool,
-    /// Of the first round; later ones count on. By default another one each time.
+    /// Seed of the first round, incremented for later ones; different on each run by default.
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -31,11 +31,11 @@ async fn main() -> Result<()> {
         } else {
             report.round(seed, damages).await?
         }
-        println!("seed {}: {} of {} damages", first + runs, report.count(), args.damages);
+        println!("seed {}: {} of {} corruptions", first + runs, report.count(), args.damages);
         runs += 1;
     }
     println!("{report}");
-    ensure!(report.violations.is_empty(), "again with `make rot SEED={}`", first + runs - 1);
-    ensure!(!args.heal || report.unhealed() * 100 <= report.count(), "{} were not healed", report.unhealed());
+    ensure!(report.violations.is_empty(), "repeat with `make rot SEED={}`", first + runs - 1);
+    ensure!(!args.heal || report.unhealed() * 100 <= report.count(), "{} were not repaired", report.unhealed());
     Ok(())
 }

@@ -1,9 +1,8 @@
-//! A member with many keys: what it holds in memory, how fast it is back, and whether a compaction is felt.
+//! Measures memory, restart time and compaction latency for a member with many keys.
 //!
-//! `scale --keys 1000000` loads keys of 256 B, overwrites them all, pages through them, compacts everything while puts
-//! arrive at a fixed rate, and restarts. It prints what it saw as JSON and fails if the member was above the memory
-//! bound, was back too late, or kept the space. Latencies are counted from when a put was *due*, so that a stall is
-//! counted in full.
+//! `scale --keys 1000000` loads 256 B values, overwrites them, pages through them, compacts under a fixed put rate, and
+//! restarts. It prints JSON, and fails if memory or restart time exceed their limits or space is not reclaimed. Latency
+//! starts when a put was *due*, so that stalls count in full.
 
 use std::{
     fs,
@@ -31,13 +30,13 @@ struct Plan {
     keys: u64,
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
-    /// Puts per second that arrive while the compaction runs; 0: a quarter of what the load reached.
+    /// Puts per second during compaction; 0 uses a quarter of the load phase's rate.
     #[arg(long, default_value_t = 0)]
     rate: u64,
-    /// Seconds of each quiet and each compacting stretch.
+    /// Seconds per baseline phase and per compaction phase.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Quiet and compacting stretches, in turn.
+    /// Number of alternating baseline and compaction phases.
     #[arg(long, default_value_t = 5)]
     rounds: u32,
     /// The bound on resident memory.
@@ -45,10 +44,10 @@ struct Plan {
     max_memory_mb: u64,
 }
 
-/// Requests under way while loading: as many as it takes for the peak.
+/// Concurrent requests while loading, enough to reach peak throughput.
 const LOADERS: u64 = 1_000;
 const PAGE: i64 = 1_000;
-/// What the issue of the day allows for each.
+/// Limits on restart time and on the wait for reclaimed space.
 const MAX_RESTART: Duration = Duration::from_secs(5);
 const MAX_SPACE_WAIT: Duration = Duration::from_secs(60);
 
@@ -83,13 +82,13 @@ async fn main() -> Result<()> {
         if round == 0 {
             space_back = wait_for_space(&server.data_dir, before, asked).await?;
         }
-        // The next stretch compacts all of it again: give it something to compact.
+        // Create history for the next phase to compact.
         load(&client, &plan, 2 + u64::from(round)).await?;
     }
     let high = peak_memory_mb(server.pid())?;
     drop(client);
 
-    // On a thread of its own: the client's side of the connection must be able to close meanwhile.
+    // Use another thread, so that the client can close its connection meanwhile.
     let stopping = Instant::now();
     tokio::task::spawn_blocking(move || server.stop()).await??;
     let stopped = stopping.elapsed();
@@ -118,7 +117,7 @@ fn key(number: u64) -> String {
     format!("/registry/pods/namespace-{:03}/pod-{number:08}", number % 97)
 }
 
-/// Writes every key once; puts per second.
+/// Writes every key once and returns the puts per second.
 async fn load(client: &Client, plan: &Plan, round: u64) -> Result<f64> {
     let next = Arc::new(AtomicU64::new(0));
     let began = Instant::now();
@@ -145,7 +144,7 @@ async fn load(client: &Client, plan: &Plan, round: u64) -> Result<f64> {
 
 fn put(number: u64, round: u64, bytes: usize) -> pb::PutRequest {
     let mut value = format!("{round}:{number}:").into_bytes();
-    // Not all the same, or compression would make the figures those of a smaller store.
+    // Vary the values, because compression would otherwise shrink the store.
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ round;
     while value.len() < bytes {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -154,7 +153,7 @@ fn put(number: u64, round: u64, bytes: usize) -> pb::PutRequest {
     pb::PutRequest { key: key(number).into(), value: value.into(), ..Default::default() }
 }
 
-/// Reads all keys, a page at a time; how many there were.
+/// Reads all keys page by page and returns their number.
 async fn page(client: &Client) -> Result<u64> {
     let mut kv = client.kv.clone();
     let mut from = b"/".to_vec();
@@ -180,7 +179,7 @@ struct Stretch {
     p99: f64,
 }
 
-/// Puts that are due at a fixed rate, whatever becomes of those before.
+/// Sends puts at a fixed rate, without waiting for earlier ones.
 async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Stretch> {
     let count = rate * plan.seconds;
     let gap = Duration::from_secs(1) / u32::try_from(rate).context("a rate")?;
@@ -202,7 +201,7 @@ async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Stretch> {
     Ok(Stretch { p99: waits[waits.len() * 99 / 100] })
 }
 
-/// Until the folder is a third smaller than it was: what was overwritten was about half of it.
+/// Waits until the directory has shrunk by a third. Overwritten data was about half of it.
 async fn wait_for_space(folder: &Path, before: u64, asked: Instant) -> Result<Duration> {
     let mut looks = tokio::time::interval(Duration::from_millis(200));
     loop {

@@ -1,7 +1,7 @@
 //! Runs simulator seeds: `sim --seeds 200`, `sim --minutes 60`, or one seed with its trace: `sim --seed 17 --trace`.
 //!
-//! Every seed is run twice and must give the same trace. Exits with 1 if a seed fails (it is shrunk and printed, and fails
-//! again the same way), or if the campaign did not meet something that it should have met.
+//! Every seed runs twice and must give the same trace. Exits with 1 if a seed fails, after printing a minimized case,
+//! or if the campaign missed a required event.
 
 use std::{
     num::NonZero,
@@ -20,7 +20,7 @@ use conclave_tests::{
     sim::{BACKGROUND, Case, Counts},
 };
 
-/// The server's.
+/// The same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -35,35 +35,35 @@ struct Options {
     /// How many seeds to run, at least.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// Go on with further seeds until so many minutes have passed.
+    /// Keep running further seeds for this many minutes.
     #[arg(long, default_value_t = 0, conflicts_with = "seed")]
     minutes: u64,
     /// Seeds that run at the same time; by default one for each processor.
     #[arg(long)]
     jobs: Option<NonZero<usize>>,
-    /// Simulated seconds of each run before it is healed.
+    /// Simulated seconds per run before faults stop.
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// As many members as that, and not as many as the seed says.
+    /// Number of members, overriding the seed's choice.
     #[arg(long)]
     members: Option<usize>,
-    /// Of the seed's misfortunes only those with these numbers.
+    /// Inject only the faults with these numbers.
     #[arg(long, value_delimiter = ',', num_args = 0.., requires = "seed")]
     only: Option<Vec<u64>>,
-    /// Without these, whatever the seed says.
+    /// Disable these background options, overriding the seed's choice.
     #[arg(long, value_delimiter = ',', value_parser = BACKGROUND)]
     without: Vec<String>,
     /// Run each seed once only.
     #[arg(long)]
     once: bool,
-    /// Print each event, and a picture of who led, who was cut off and what was lost.
+    /// Print each event, and a timeline of leaders, partitions and data loss.
     #[arg(long, requires = "seed")]
     trace: bool,
 }
 
-/// What the threads of a campaign share.
+/// State shared by a campaign's threads.
 struct Progress {
-    /// The next one, and the end of those that are run however long it takes.
+    /// The remaining seeds that must run regardless of the time limit.
     seeds: Range<u64>,
     until: Instant,
     counts: Counts,
@@ -105,9 +105,9 @@ fn main() -> Result<ExitCode> {
     thread::scope(|scope| (0..jobs.get()).for_each(|_| drop(scope.spawn(|| work(&options, &progress)))));
     let Progress { counts, failed, .. } = progress.into_inner()?;
     if let Some(case) = failed.first() {
-        println!("seed {} failed; again with: scripts/sim.sh {case} --trace", case.seed);
+        println!("seed {} failed; repeat with: scripts/sim.sh {case} --trace", case.seed);
         if options.seed.is_none() {
-            println!("looking for less that fails the same way …");
+            println!("minimizing the failure …");
             let least = case.shrink();
             let _ = catch_unwind(|| least.world(false).run(least.seconds * 1_000));
             println!("shrunk to: scripts/sim.sh {least} --trace");
@@ -127,7 +127,7 @@ fn main() -> Result<ExitCode> {
     );
     let missing = counts.missing(options.members == Some(1));
     if options.seed.is_none() && !missing.is_empty() {
-        println!("the campaign met none of: {}", missing.join(", "));
+        println!("the campaign did not cover: {}", missing.join(", "));
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)

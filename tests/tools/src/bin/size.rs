@@ -1,4 +1,4 @@
-//! `make size`: what a member takes as it grows past what etcd can hold.
+//! `make size`: measures a member's resource use as it grows past etcd's size limit.
 
 use std::path::PathBuf;
 
@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use conclave_tests::bench::{self, size};
 
-/// What the default caches are chosen for, and what a restart may take.
+/// The memory target of the default caches, and the restart time limit.
 const MOST: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
 
 #[derive(Debug, Parser)]
 #[command(about = "Grows one member, and measures memory, restart, lists, backups and newcomers at each size")]
 struct Args {
-    /// GiB of values; the disk needs room for three times the last.
+    /// Sizes in GiB of values; the disk needs three times the last one free.
     #[arg(long, value_delimiter = ',', default_value = "1,10")]
     gib: Vec<u64>,
-    /// Where JSON and table go; nowhere if absent.
+    /// Directory for the JSON and the table; by default no files are written.
     #[arg(long)]
     out: Option<PathBuf>,
 }

@@ -9,7 +9,7 @@ use super::{Bend, History, and_then, at_last, truth};
 use crate::sim::seen::Seen;
 
 pub(super) const BENDS: &[(&str, &str, Bend)] = &[
-    ("A1", "a user is shown a key without the right to it", |history| {
+    ("A1", "a user reads a key without permission", |history| {
         at_last(history, |seen| match seen {
             Seen::Shown(shown) if !shown.keys.is_empty() => {
                 shown.caller.user = "nobody".to_owned();
@@ -18,10 +18,10 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("A1", "a user writes a key without the right to it", |history| {
+    ("A1", "a user writes a key without permission", |history| {
         at_last_write_of_a_user(history, |caller| caller.user = "nobody".to_owned())
     }),
-    ("A2", "a user is shown keys by an old token", |history| {
+    ("A2", "a user reads with an old token", |history| {
         at_last(history, |seen| match seen {
             Seen::Shown(shown) => {
                 shown.caller.auth_revision = 1;
@@ -30,7 +30,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
             _ => false,
         })
     }),
-    ("A2", "a user writes by an old token", |history| {
+    ("A2", "a user writes with an old token", |history| {
         at_last_write_of_a_user(history, |caller| caller.auth_revision = 1)
     }),
     ("A2", "a member goes back to an earlier auth revision", |history| {

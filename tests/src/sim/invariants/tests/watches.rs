@@ -15,7 +15,7 @@ fn at_last_told(history: History, bend: impl Fn(&mut Vec<Event>) -> bool) -> Opt
 }
 
 pub(super) const BENDS: &[(&str, &str, Bend)] = &[
-    ("W1", "events come in another order", |history| {
+    ("W1", "events are out of order", |history| {
         at_last_told(history, |events| {
             let several = events.len() > 1 && event_revision(&events[0]) != event_revision(&events[events.len() - 1]);
             events.reverse();
@@ -56,7 +56,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
         history.insert(place + 1, Seen::Watch(watcher, Watch::Told { revision, events: rest }));
         Some(history)
     }),
-    ("W5", "a watcher that went on is told of what was before", |mut history| {
+    ("W5", "a resumed watcher gets an earlier event", |mut history| {
         let opened = history
             .iter()
             .rposition(|seen| matches!(seen, Seen::Watch(_, Watch::Opened { start, .. }) if start.0 > 0))?;
@@ -68,13 +68,13 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
         history.insert(opened + 1, Seen::Watch(watcher, told));
         Some(history)
     }),
-    ("W6", "progress passes what was not told", |mut history| {
+    ("W6", "progress passes an undelivered event", |mut history| {
         let place = history.iter().rposition(|seen| matches!(seen, Seen::Watch(_, Watch::Told { .. })))?;
         let Seen::Watch(watcher, Watch::Told { revision, .. }) = history[place].clone() else { return None };
         history.insert(place, Seen::Watch(watcher, Watch::Progress { revision }));
         Some(history)
     }),
-    ("W12", "an event tells another value", |history| {
+    ("W12", "an event has the wrong value", |history| {
         at_last_told(history, |events| {
             events[0].kv.as_mut().is_some_and(|kv| {
                 kv.value = Bytes::from_static(b"another");
@@ -82,14 +82,14 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
             })
         })
     }),
-    ("W9", "a compaction is told that was not made", |history| {
+    ("W9", "a nonexistent compaction is reported", |history| {
         let watcher = last(&history, |seen| match seen {
             Seen::Watch(watcher, Watch::Told { .. }) => Some(*watcher),
             _ => None,
         })?;
         and_then(history, [Seen::Watch(watcher, Watch::Compacted { compacted: Revision(i64::MAX) })])
     }),
-    ("W7", "a pre-image comes that is another one", |history| {
+    ("W7", "an event has the wrong previous value", |history| {
         at_last_told(history, |events| {
             events.iter_mut().any(|event| {
                 let prev = event.prev_kv.as_mut();
@@ -97,7 +97,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
             })
         })
     }),
-    ("W7", "a key is new that was there before", |history| {
+    ("W7", "an existing key is reported as new", |history| {
         at_last_told(history, |events| {
             events.iter_mut().any(|event| {
                 let old = event.kv.as_mut().filter(|kv| kv.version > 1);
@@ -105,7 +105,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
             })
         })
     }),
-    ("W7", "a watcher is told of what it did not want", |mut history| {
+    ("W7", "a watcher gets a filtered event", |mut history| {
         let place = history.iter().rposition(|seen| matches!(seen, Seen::Watch(_, Watch::Told { .. })))?;
         let Seen::Watch(watcher, Watch::Told { events, .. }) = &history[place] else { return None };
         let (watcher, deletes) = (*watcher, events[0].r#type() == EventType::Delete);
@@ -135,7 +135,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
         history.insert(place, Seen::Watch(watcher, Watch::Opened { wish, start }));
         Some(history)
     }),
-    ("W9", "a watcher is told more after the compaction that ended it", |mut history| {
+    ("W9", "a watcher gets a response after compaction canceled it", |mut history| {
         let place = history.iter().rposition(|seen| matches!(seen, Seen::Watch(_, Watch::Compacted { .. })))?;
         let Seen::Watch(watcher, Watch::Compacted { compacted }) = history[place] else { return None };
         history.insert(place + 1, Seen::Watch(watcher, Watch::Progress { revision: compacted }));
@@ -148,7 +148,7 @@ pub(super) const BENDS: &[(&str, &str, Bend)] = &[
         history.remove(place);
         Some(history)
     }),
-    ("W11", "a member goes back under a watcher", |mut history| {
+    ("W11", "a watcher's member returns to an earlier revision", |mut history| {
         let place = history.iter().rposition(|seen| matches!(seen, Seen::Watch(_, Watch::Told { .. })))?;
         let Seen::Watch(watcher, Watch::Told { revision, .. }) = &history[place] else { return None };
         let before = Watch::Progress { revision: Revision(revision.0 - 1) };

@@ -1,9 +1,9 @@
-//! Mutation testing: small changes that nobody chose, in `mvcc`, `lease`, `watch` and `node`. A condition is always or never
-//! true, a bound is off by one, a statement is left out; the server's own tests or the simulator should notice.
+//! Mutation testing for `mvcc`, `lease`, `watch` and `node`. A mutation makes a condition constant, shifts a bound by
+//! one or omits a statement. The server's unit tests or the simulator should detect it.
 //!
-//! All of them are built into one copy of the workspace ([`schemata`]). Each test and each seed is run once to learn which
-//! mutations it meets; then each mutation is given to those that meet it, the quickest first. What survives must stand in
-//! `tests/mutants/survivors` with the reason. Tests of real processes are not asked.
+//! All mutations are built into one copy of the workspace ([`schemata`]). Each test and seed runs once to record which
+//! mutations it reaches. Each mutation then runs against those tests, fastest first. Survivors must be listed with a
+//! reason in `tests/mutants/survivors`. Process tests are not run.
 
 mod schemata;
 
@@ -23,21 +23,21 @@ use schemata::Mutation;
 const ROOMS: [&str; 4] = ["mvcc", "lease", "watch", "node"];
 /// Seeds of the simulator that count as tests.
 const SEEDS: u64 = 40;
-/// A mutation that makes a test take so many times as long, and a few seconds, hangs.
+/// A test counts as hung after this multiple of its normal time, plus this margin.
 const HANGS: (u32, Duration) = (10, Duration::from_secs(3));
-/// A mutation that makes a test take more has no bound on memory any more.
+/// A test that exceeds this limit counts as using unbounded memory.
 const MEMORY: &str = "--data=6000000000";
 
 #[derive(Parser)]
 #[command(about = "Changes the core rooms in thousands of small ways, and says which changes no test notices")]
 struct Args {
-    /// One mutation in so many is tried, chosen by its name; 1 tries all, in several hours.
+    /// Try one in this many mutations, selected by name; 1 tries all and takes several hours.
     #[arg(long, default_value_t = 20)]
     one_in: u32,
     /// Only those with this in their names.
     #[arg(long, default_value = "")]
     only: String,
-    /// Seconds of tests that a mutation may survive.
+    /// Seconds of testing after which a mutation counts as surviving.
     #[arg(long, default_value_t = 15)]
     patience: u64,
 }
@@ -45,7 +45,7 @@ struct Args {
 /// A test, or a seed.
 struct Trial {
     line: Vec<String>,
-    /// Without a mutation.
+    /// Duration without a mutation.
     took: Duration,
     meets: BTreeSet<usize>,
 }
@@ -64,11 +64,12 @@ fn main() -> Result<()> {
         }
         let is_explained = explained.lines().any(|known| known == name);
         let is_killed = !is_explained && is_killed(number, &trials, &copy, Duration::from_secs(args.patience))?;
-        let (_, tried, killed) = counts.iter_mut().find(|(room, ..)| name.starts_with(room)).context("a room")?;
+        let (_, tried, killed) =
+            counts.iter_mut().find(|(room, ..)| name.starts_with(room)).context("unknown module")?;
         (*tried, *killed) = (*tried + 1, *killed + usize::from(is_killed));
         if !is_killed && !is_explained {
             let met = trials.iter().filter(|trial| trial.meets.contains(&number)).count();
-            println!("survives, at line {line}, met by {met} tests:\n{name}");
+            println!("survived at line {line}, reached by {met} tests:\n{name}");
             unexplained += 1;
         }
     }
@@ -78,7 +79,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// What is as it was in the last copy is not written again, so that cargo does not build it again.
+/// Copies the workspace, skipping unchanged files so that cargo does not rebuild them.
 fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
     let listed = Command::new("git").args(["ls-files", "-co", "--exclude-standard"]).current_dir(root()).output()?;
     let (listed, mut all) = (String::from_utf8(listed.stdout)?, Vec::new());
@@ -93,7 +94,7 @@ fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
         let inside = file.strip_prefix("server/src/").unwrap_or_default();
         let ships = inside.ends_with(".rs") && !inside.contains("tests") && !inside.contains("fuzzing");
         let bytes = match file {
-            // Under a version of its own it shares all dependencies with the real build, and takes the place of nothing.
+            // A distinct version shares dependencies with the real build without overwriting its artifacts.
             "Cargo.toml" => {
                 text()?.replacen(env!("CARGO_PKG_VERSION"), concat!(env!("CARGO_PKG_VERSION"), "+mutated"), 1).into()
             }
@@ -108,7 +109,7 @@ fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
     Ok(all)
 }
 
-/// Where a program of the copy is, which stays whatever cargo builds next.
+/// Builds a binary of the copy and returns a path that later builds do not overwrite.
 fn build(copy: &Path, target: &Path, what: &str, name: &str) -> Result<PathBuf> {
     let mut command = cargo();
     command.current_dir(copy).env("CARGO_TARGET_DIR", target).args(what.split(' '));
@@ -120,7 +121,7 @@ fn build(copy: &Path, target: &Path, what: &str, name: &str) -> Result<PathBuf> 
     Ok(copy.join(name))
 }
 
-/// The quickest first.
+/// Returns the tests and seeds, fastest first.
 fn trials(copy: &Path, target: &Path) -> Result<Vec<Trial>> {
     let sim = build(copy, target, "build --workspace --bin sim", "sim")?;
     let tests = build(copy, target, "test --workspace --exclude conclave-operator --lib --no-run", "conclave_server")?;
@@ -128,7 +129,7 @@ fn trials(copy: &Path, target: &Path) -> Result<Vec<Trial>> {
     let names = names.lines().filter_map(|line| Some((&tests, format!("--exact {}", line.strip_suffix(": test")?))));
     let seeds = (1..=SEEDS).map(|seed| (&sim, format!("--seed {seed} --seconds 60 --once")));
     let (met, mut all) = (copy.join("met"), Vec::new());
-    eprintln!("running each test once, to learn which mutations it meets");
+    eprintln!("running each test once to record which mutations it reaches");
     for (program, arguments) in names.chain(seeds) {
         let line: Vec<_> =
             [program.display().to_string()].into_iter().chain(arguments.split(' ').map(str::to_owned)).collect();
@@ -150,7 +151,7 @@ fn command(line: &[String], copy: &Path) -> Command {
 }
 
 fn is_killed(number: usize, trials: &[Trial], copy: &Path, mut patience: Duration) -> Result<bool> {
-    // Tests that are killed leave their folders behind.
+    // Killed tests leave their directories behind.
     let folder = tempfile::tempdir()?;
     for trial in trials.iter().filter(|trial| trial.meets.contains(&number)) {
         let mut run = command(&trial.line, copy);

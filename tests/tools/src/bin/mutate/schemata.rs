@@ -10,15 +10,15 @@ use syn::{
     visit::{self, Visit},
 };
 
-/// One change; its number is its place among all.
+/// One mutation, numbered by its index in the list.
 #[derive(Debug)]
 pub(crate) struct Mutation {
-    /// File, function, code and what becomes of it: the same while that code is.
+    /// File, function, code and change. The name is stable while that code is unchanged.
     pub(crate) name: String,
     pub(crate) line: usize,
 }
 
-/// The text of `file` with switches in it; what they do is added to `all`.
+/// Returns the text of `file` with switches inserted, and appends their mutations to `all`.
 pub(crate) fn rewrite(file: &str, text: &str, all: &mut Vec<Mutation>) -> Result<String> {
     let mut walk = Walk { file, text, function: String::new(), all, out: String::new(), copied: 0 };
     walk.visit_file(&syn::parse_file(text)?);
@@ -26,14 +26,14 @@ pub(crate) fn rewrite(file: &str, text: &str, all: &mut Vec<Mutation>) -> Result
     Ok(walk.out)
 }
 
-/// Goes through a file from its beginning to its end.
+/// Visits a file in source order.
 struct Walk<'a> {
     file: &'a str,
     text: &'a str,
     function: String,
     all: &'a mut Vec<Mutation>,
     out: String,
-    /// Bytes of `text` that `out` has.
+    /// Number of bytes of `text` already copied to `out`.
     copied: usize,
 }
 
@@ -51,7 +51,7 @@ impl Walk<'_> {
         self.copied = at;
     }
 
-    /// Its number.
+    /// Records a mutation and returns its number.
     fn note(&mut self, code: &impl Spanned, change: &str) -> usize {
         let words = self.text[bytes(code)].split_whitespace().collect::<Vec<_>>().join(" ");
         let name = format!("{} {}: `{words:.70}` {change}", self.file, self.function);
@@ -59,7 +59,7 @@ impl Walk<'_> {
         self.all.len() - 1
     }
 
-    /// Defects that are planted by hand are off, and are no code that ships.
+    /// Hand-written mutants are disabled and not shipped, so they are not mutated.
     fn is_planted(&self, code: &impl Spanned) -> bool {
         self.text[bytes(code)].contains("mutants::is")
     }
@@ -136,7 +136,7 @@ impl Visit<'_> for Walk<'_> {
         for statement in &block.stmts {
             let has_effect = match statement {
                 Stmt::Expr(Expr::MethodCall(_) | Expr::Try(_) | Expr::Binary(_), Some(_)) => true,
-                // A plain name may get its first value here.
+                // An assignment to a plain variable may be its initialization.
                 Stmt::Expr(Expr::Assign(assign), Some(_)) => matches!(*assign.left, Expr::Field(_) | Expr::Unary(_)),
                 _ => false,
             };

@@ -1,7 +1,7 @@
-//! What mutated code calls. This file is no part of `mutate`: it is put into the copy of the server.
+//! Runtime support for mutated code. This file is copied into the server, not compiled into `mutate`.
 //!
-//! `CONCLAVE_MUTATION` is the number of the one that is on. Without it none is, and each that would have made a difference is
-//! written to the file `CONCLAVE_MUTATIONS_MET`, once.
+//! `CONCLAVE_MUTATION` selects the active mutation. If it is unset, each mutation that would have changed a result is
+//! written once to the file named by `CONCLAVE_MUTATIONS_MET`.
 
 use std::{
     env,
@@ -16,7 +16,7 @@ use std::{
 static CHOSEN: LazyLock<Option<usize>> = LazyLock::new(|| env::var("CONCLAVE_MUTATION").ok()?.parse().ok());
 static MET: [AtomicBool; 1 << 16] = [const { AtomicBool::new(false) }; 1 << 16];
 
-/// To be asked where it would make a difference.
+/// Call this only where the mutation would change the result.
 pub(crate) fn is_on(number: usize) -> bool {
     if CHOSEN.is_none()
         && !MET[number].swap(true, Relaxed)
@@ -28,12 +28,12 @@ pub(crate) fn is_on(number: usize) -> bool {
     *CHOSEN == Some(number)
 }
 
-/// With `number` it is always true, with the next one never.
+/// Mutation `number` forces the condition to true, and the next one forces it to false.
 pub(crate) fn truth(number: usize, is_so: bool) -> bool {
     is_so != is_on(number + usize::from(is_so))
 }
 
-/// `<` in the place of `<=`, and so on.
+/// Swaps `<` with `<=`, and `>` with `>=`.
 pub(crate) fn order<A: PartialOrd<B> + ?Sized, B: ?Sized>(number: usize, a: &A, sign: &str, b: &B) -> bool {
     if a == b { sign.ends_with('=') != is_on(number) } else { sign.starts_with('<') == (a < b) }
 }
