@@ -16,7 +16,7 @@ use conclave_tests::{
 };
 
 #[derive(Debug, Parser)]
-#[command(about = "Cuts the power of real members on real file systems, and judges what their clients saw")]
+#[command(about = "Cuts the power of real members on real file systems, and checks the clients' histories")]
 struct Args {
     #[arg(long, default_value_t = 6)]
     rounds: usize,

@@ -168,7 +168,7 @@ impl Round {
             }
             Err(last)
         };
-        eventually("missing ID", find).await
+        eventually("member ID", find).await
     }
 
     /// Makes a change to member `subject` while members are being killed.

@@ -110,7 +110,7 @@ async fn fill(url: &str) -> Result<pb::RangeResponse> {
 async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
     let old = before.header.as_ref().context("missing header")?;
     let mut client = Client::connect(url).await?;
-    let after = eventually("no response", async || Ok(range(&mut Client::connect(url).await?, 0).await?)).await?;
+    let after = eventually("response", async || Ok(range(&mut Client::connect(url).await?, 0).await?)).await?;
     let header = after.header.context("missing header")?;
     ensure!(after.kvs == before.kvs, "the restored keys differ");
     ensure!(header.revision >= old.revision + BUMP, "revision {} after {}", header.revision, old.revision);

@@ -11,7 +11,7 @@ use conclave_tests::bench::{
 };
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures what clients feel of members that are killed, moved, cut off or slow")]
+#[command(about = "Measures the client impact of kills, leadership transfers, partitions and slow members")]
 struct Args {
     /// How often the leader is killed, a follower is killed, and leadership is moved.
     #[arg(long, default_value_t = 50)]

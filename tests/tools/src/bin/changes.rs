@@ -14,7 +14,7 @@ use conclave_tests::{
 };
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures puts while leadership moves, a newcomer gets the whole state, and a backup is taken")]
+#[command(about = "Measures puts while leadership moves, a new member receives a snapshot, and a backup is taken")]
 struct Args {
     /// How often leadership is moved.
     #[arg(long, default_value_t = 100)]

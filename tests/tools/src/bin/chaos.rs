@@ -21,7 +21,7 @@ use conclave_tests::{
 const SPARE_ROUNDS: usize = 3;
 
 #[derive(Debug, Parser)]
-#[command(about = "Kills, pauses and cuts off members of real clusters, and judges what their clients saw")]
+#[command(about = "Kills, pauses and partitions members of real clusters, and checks the clients' histories")]
 struct Args {
     /// Stop after this many kills.
     #[arg(long, default_value_t = usize::MAX)]

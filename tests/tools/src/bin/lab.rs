@@ -12,9 +12,7 @@ use conclave_tests::lab::{Load, Operator, Subject, backups, charts, circle, many
 use serde_json::json;
 
 #[derive(Debug, Parser)]
-#[command(
-    about = "Takes a cluster through everything that clusters go through, under load, and judges what clients saw"
-)]
+#[command(about = "Runs a cluster through its lifecycle under load, and checks the clients' histories")]
 struct Args {
     /// Seed for the load and for the timing of operator kills.
     #[arg(long)]

@@ -8,7 +8,7 @@ use conclave_tests::rot::Report;
 const ROUND: usize = 200;
 
 #[derive(Debug, Parser)]
-#[command(about = "Damages each kind of file of a real member in many ways, and judges what it answers")]
+#[command(about = "Damages each kind of file of a real member in many ways, and checks its responses")]
 struct Args {
     #[arg(long, default_value_t = 2 * ROUND)]
     damages: usize,
