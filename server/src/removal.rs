@@ -10,19 +10,14 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
-        LazyLock,
+        Arc, LazyLock, Mutex, PoisonError,
         mpsc::{self, SyncSender},
     },
     thread,
-    time::{Duration, Instant},
 };
 
 /// Bytes freed per step, which takes one to three milliseconds with `discard`.
 const STEP: u64 = 1 << 20;
-/// Length of a pause, as a multiple of the preceding step.
-const REST: u32 = 9;
-/// Keeps deletion at about 35 MB/s or faster.
-const LONGEST_REST: Duration = Duration::from_millis(25);
 /// Maximum queued files, each holding a descriptor. Further files are freed at once.
 pub const MOST_WAITING: usize = 256;
 /// Free space below which files are freed at once: four times the low-space threshold (`node::space`).
@@ -35,6 +30,16 @@ static WAITING: LazyLock<SyncSender<File>> = LazyLock::new(|| {
         thread::Builder::new().name("removal".to_owned()).spawn(move || files.iter().for_each(|file| shrink(&file)));
     waiting
 });
+
+type Pause = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// Process-wide, like the thread. Unset until a member runs.
+static THROTTLE: Mutex<Option<Pause>> = Mutex::new(None);
+
+/// Sets the function that pauses after each step. It receives the number of bytes freed.
+pub fn set_throttle(pause: impl Fn(u64) + Send + Sync + 'static) {
+    *THROTTLE.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(pause));
+}
 
 /// Unlinks a file and frees its space in the background. Open handles see the file shrink.
 ///
@@ -92,12 +97,14 @@ fn worth_shrinking(file: &File) -> Option<u64> {
 
 /// Errors are ignored: closing the file frees the rest.
 fn shrink(file: &File) {
+    let throttle = THROTTLE.lock().unwrap_or_else(PoisonError::into_inner).clone();
     while let Some(length) = worth_shrinking(file) {
-        let began = Instant::now();
         if file.set_len(length - STEP).is_err() {
             return;
         }
-        thread::sleep((began.elapsed() * REST).min(LONGEST_REST));
+        if let Some(pause) = &throttle {
+            pause(STEP);
+        }
     }
 }
 

@@ -11,10 +11,7 @@ use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
 };
-use conclave_server::{
-    node::{Pace, TURN_BYTES, give_way},
-    restore::Held,
-};
+use conclave_server::{node::give_way, restore::Held};
 use ring::digest::{Context, SHA256};
 
 use super::{Session, ask, restore};
@@ -31,8 +28,6 @@ const DIGEST: usize = 32;
 const ALIGNMENT: u64 = 512;
 /// Maximum unsynced bytes, so that members on the same disk do not stall on a large sync.
 const SYNC_BYTES: usize = 1 << 20;
-/// Rate in bytes per second below which the download stops yielding the CPU: slightly less than a busy member sends.
-const LEAST_RATE: u32 = 20_000_000;
 
 pub(super) async fn run(globals: &Globals, command: Snapshot) -> Result<(), Failure> {
     match command {
@@ -118,8 +113,6 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
     };
     let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
     let mut written = Written::new(file);
-    // The member throttles the stream.
-    let mut pace = Pace::new(0.0).at_least(LEAST_RATE, TURN_BYTES);
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
@@ -131,11 +124,7 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
         if version.is_empty() {
             version = part.version;
         }
-        for turn in part.blob.chunks(TURN_BYTES) {
-            written.add(turn)?;
-            pace.passed(turn.len());
-            pace.rest(false);
-        }
+        written.add(&part.blob)?;
         progress.show(written.bytes, part.remaining_bytes);
     }
     progress.end();

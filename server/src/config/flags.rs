@@ -292,6 +292,12 @@ flags! {
             "Size of a Raft log file in bytes. The log is truncated by whole files. A larger entry gets a larger file.";
         "scrub-interval" Duration, "24h", Works,
             "Interval between background checksum scans of the log and the store. 0 disables them.";
+        "recovery-bytes-per-second" Number, "0", Works,
+            "Rate limit for sending and installing snapshots and for sending old log entries. 0 means no limit.";
+        "background-bytes-per-second" Number, "67108864", Works,
+            "Rate limit shared by backups, scrubbing and reclaiming disk space. 0 means no limit.";
+        "lease-expiry-per-second" Number, "50000", Works,
+            "Maximum number of expired leases that the leader revokes per second. 0 means no limit.";
         "self-heal" Bool, "true", Works,
             "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";

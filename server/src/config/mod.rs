@@ -31,6 +31,7 @@ mod limits;
 mod logs;
 mod parse;
 mod raft_log;
+mod throttle;
 mod tls;
 mod tokens;
 mod traces;
@@ -63,6 +64,7 @@ pub use help::{help, usage, version};
 pub use limits::LimitsConfig;
 pub use logs::{LogConfig, LogOutput, Rotation};
 pub use parse::Note;
+pub use throttle::ThrottleConfig;
 pub use tls::{Allowed, TlsConfig, TlsFlags, TlsVersions};
 pub use tokens::JwtConfig;
 pub use traces::TracesConfig;
@@ -132,6 +134,7 @@ pub struct Config {
     /// As clients see it: etcd's default where none was given, negative where there is none.
     pub quota_bytes: i64,
     pub compaction: Compaction,
+    pub throttle: ThrottleConfig,
     /// How often a leader looks whether a downgrade is done; zero for never.
     pub downgrade_check: Duration,
     pub checks: Checks,
@@ -341,6 +344,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         reuse_port: values.boolean("socket-reuse-port"),
         quota_bytes: Some(values.signed("quota-backend-bytes")).filter(|quota| *quota != 0).unwrap_or(DEFAULT_QUOTA),
         compaction: compaction::check(&values, &mut notes)?,
+        throttle: throttle::check(&values)?,
         checks: checks(&values)?,
         downgrade_check: values.duration("downgrade-check-time"),
         watch_progress_interval: values.duration("watch-progress-notify-interval").max(MIN_PROGRESS_INTERVAL),

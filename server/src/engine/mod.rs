@@ -173,6 +173,8 @@ pub struct Piece {
     /// Inclusive bounds. `None` means unbounded.
     from: Option<Vec<u8>>,
     to: Option<Vec<u8>>,
+    /// Estimated size of the data that is rewritten.
+    pub bytes: u64,
 }
 
 /// The size of a store in bytes.
@@ -307,7 +309,7 @@ impl Engine {
             Store::Rocks(stores) => stores.current().stale(floor),
             Store::Memory(memory) => {
                 memory.drop_history(floor);
-                vec![Piece { family: Family::Log, from: None, to: None }]
+                vec![Piece { family: Family::Log, from: None, to: None, bytes: self.logical_bytes() }]
             }
         }
     }

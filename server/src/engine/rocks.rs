@@ -250,7 +250,10 @@ impl Rocks {
         let Some(last) = last_droppable(floor).filter(|_| self.worth_rewriting(floor)) else { return Vec::new() };
         self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
         let files = self.live_files();
-        let mut pieces = vec![Piece { family: Family::Log, from: None, to: Some(last.encode()) }];
+        let to = Some(last.encode());
+        let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
+        let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
+        let mut pieces = vec![Piece { family: Family::Log, from: None, to, bytes }];
         pieces.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| pieces_of(family, &files)));
         pieces
     }
@@ -330,11 +333,11 @@ fn pieces_of(family: Family, files: &[LiveFile]) -> Vec<Piece> {
     for file in own().filter(|file| Some(file.level) == deepest) {
         bytes += file.size as u64;
         if bytes >= PIECE_BYTES {
-            pieces.push(Piece { family, from: from.take(), to: file.end_key.clone() });
+            pieces.push(Piece { family, from: from.take(), to: file.end_key.clone(), bytes });
             (from, bytes) = (file.end_key.clone(), 0);
         }
     }
-    pieces.push(Piece { family, from, to: None });
+    pieces.push(Piece { family, from, to: None, bytes });
     pieces
 }
 

@@ -33,12 +33,12 @@ impl Scrub {
         self.family == Family::ALL.len()
     }
 
-    /// Continues the scrub. `rest` is called frequently, and returns whether to continue.
+    /// Continues the scrub. `rest` is called frequently with the bytes just read, and returns whether to continue.
     ///
     /// # Errors
     /// Returns apparent corruption, which a file that the member just deleted can also cause. The next step retries the
     /// same data.
-    pub fn step(&mut self, rest: &mut dyn FnMut() -> bool) -> Result<(), String> {
+    pub fn step(&mut self, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
         let trouble = match stores::current_place(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
             Err(OpenError::Corrupt(damage)) => return Err(damage),
             Err(other) => other.to_string(),
@@ -54,7 +54,7 @@ impl Scrub {
         Ok(())
     }
 
-    fn read(&mut self, path: &Path, rest: &mut dyn FnMut() -> bool) -> Result<(), rocksdb::Error> {
+    fn read(&mut self, path: &Path, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
         let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
         table.disable_cache();
         options.set_block_based_table_factory(&table);
@@ -72,8 +72,9 @@ impl Scrub {
             cursor.seek(&self.from);
             while let Some((key, value)) = cursor.item() {
                 if read >= rested + PIECE_BYTES {
+                    let proceed = rest(read - rested);
                     (self.from, rested) = (key.to_vec(), read);
-                    if read >= STEP_BYTES || !rest() {
+                    if read >= STEP_BYTES || !proceed {
                         return Ok(());
                     }
                 }

@@ -7,7 +7,7 @@ use crate::{
     auth, members,
     metrics::{self, Audited, Checked, Kind, Missing, Text},
     mvcc,
-    node::{BUCKETS_US, Handle, ROUND_TRIPS_US, Traffic},
+    node::{BUCKETS_US, Handle, ROUND_TRIPS_US, Traffic, WorkClass},
     tls::{Certificates, Loaded},
     version::{self, Version},
 };
@@ -21,6 +21,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     member(&mut text, handle);
     consensus(&mut text, handle);
     integrity(&mut text, handle);
+    throttle(&mut text, handle);
     peers(&mut text, handle);
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
@@ -99,6 +100,14 @@ fn integrity(text: &mut Text, handle: &Handle) {
     one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub found unrepaired corruption.", &stats.damaged);
     let help = "Leadership transfers that this member made because its disk was slow.";
     one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_hand_overs);
+}
+
+fn throttle(text: &mut Text, handle: &Handle) {
+    let help = "Total time by which rate limits delayed each class of background work.";
+    text.family("conclave_throttle_wait_seconds_total", Kind::Counter, help);
+    for class in WorkClass::ALL {
+        text.sample(&[("class", class.label())], handle.throttle().waited(class).as_secs_f64());
+    }
 }
 
 fn consensus(text: &mut Text, handle: &Handle) {

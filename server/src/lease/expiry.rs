@@ -1,11 +1,8 @@
 //! Tracks lease deadlines on the leader's monotonic clock. The caller passes `now_ms`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Grant, Standing, backlog::Backlog};
+use super::{Grant, Standing};
 use crate::{
     mutants::{self, Mutant},
     types::{LeaseId, LogIndex},
@@ -15,8 +12,8 @@ use crate::{
 /// uses the same interval.
 pub(super) const RETRY_MS: u64 = 3_000;
 
-/// With this many expiries in flight, no more are proposed unless expiry lags its target rate (`backlog`).
-pub const FEW_HANDED_OUT: usize = 32;
+/// Maximum leases per expiry command. A client's write waits for the commands ahead of it.
+pub const EXPIRY_BATCH: usize = 128;
 
 /// Expiring this many leases with one key each fills a tenth of the default memtables.
 pub(super) const MANY: usize = 20_000;
@@ -47,7 +44,6 @@ struct Deadlines {
     due: BTreeSet<(u64, LeaseId)>,
     /// Retry times of the leases already taken for expiry.
     again: BTreeSet<(u64, LeaseId)>,
-    backlog: Backlog,
     /// When each of `leases` next needs a checkpoint, unless it has been renewed.
     notes: BTreeSet<(u64, LeaseId)>,
     /// Leases whose holder is waiting for the checkpoint to be cleared through the log.
@@ -252,10 +248,11 @@ impl Expiry {
     }
 
     /// Takes up to `max` expired leases not taken within the last [`RETRY_MS`], oldest first, each with the log index
-    /// of its grant. Returns only retries while too many are in flight ([`FEW_HANDED_OUT`]).
+    /// of its grant. Returns only retries while more than one batch is in flight: two are enough to sync one while
+    /// the other is applied.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let (mut taken, is_free) = (Vec::new(), deadlines.backlog.has_room(deadlines.again.len(), now_ms));
+        let (mut taken, is_free) = (Vec::new(), deadlines.again.len() <= EXPIRY_BATCH);
         while taken.len() < max
             && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
@@ -266,23 +263,6 @@ impl Expiry {
             taken.push((id, lease.granted));
         }
         taken
-    }
-
-    /// Like [`Expiry::take_expired`], with a batch size that sustains the target rate.
-    pub fn take_piece(&mut self, now_ms: u64) -> Vec<(LeaseId, LogIndex)> {
-        let taken = self.take_expired(now_ms, self.0.as_ref().map_or(0, |deadlines| deadlines.backlog.piece(now_ms)));
-        let more_wait = self.has_due(now_ms);
-        if let Some(deadlines) = &mut self.0 {
-            deadlines.backlog.took(taken.len(), more_wait, now_ms);
-        }
-        taken
-    }
-
-    /// Records how long the expiry of `leases` leases took to apply.
-    pub fn ending_took(&mut self, leases: usize, time: Duration) {
-        if let Some(deadlines) = &mut self.0 {
-            deadlines.backlog.applied(leases, time);
-        }
     }
 
     /// Returns whether any lease is due to be taken for expiry.

@@ -20,8 +20,7 @@
 //!   once the checkpoint is cleared ([`Expiry::is_settled`]).
 //! - Even across leader changes, a lease overruns by at most half its TTL or five minutes, whichever is less, plus an
 //!   election timeout (`remaining_ttl_is_checkpointed`).
-//! - Mass expiry does not stall writes, because few expiries are in flight at a time (`in_flight_expiries_are_bounded`,
-//!   `backlog`).
+//! - Mass expiry does not stall writes, because few expiries are in flight at a time (`in_flight_expiries_are_bounded`).
 //! - An expiry applies to one grant, not to a later lease with the same ID (`state` script `leases`, simulator with
 //!   reused IDs).
 //! - An expired lease cannot be renewed, even before it is revoked: a client that learns of the expiry must find its
@@ -29,13 +28,12 @@
 //! - Memory does not grow with the number of keys. The table is in the engine, and the expiry holds one entry per
 //!   lease.
 
-mod backlog;
 mod expiry;
 mod table;
 #[cfg(test)]
 mod tests;
 mod ttl;
 
-pub use expiry::{Expiry, FEW_HANDED_OUT, Note};
+pub use expiry::{EXPIRY_BATCH, Expiry, Note};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

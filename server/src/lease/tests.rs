@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Expiry, Grant, MAX_TTL_SECONDS, Note, Standing, clamp_ttl, expiry::RETRY_MS, table};
+use super::{EXPIRY_BATCH, Expiry, Grant, MAX_TTL_SECONDS, Note, Standing, clamp_ttl, expiry::RETRY_MS, table};
 use crate::{
     engine::{Batch, Engine},
     error::Error,
@@ -156,25 +156,15 @@ fn in_flight_expiries_are_bounded() {
     let mut expiry = Expiry::new();
     expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
     assert_eq!(expiry.take_expired(4_999, usize::MAX), []);
-    let first = expiry.take_expired(5_000, 50);
-    assert_eq!((first.len(), expiry.take_expired(5_010, 50).len()), (50, 0), "no more until they are revoked");
-    first.iter().for_each(|(id, _)| expiry.revoked(*id));
+    let batches = [5_000, 5_001, 5_010].map(|now_ms| expiry.take_expired(now_ms, EXPIRY_BATCH));
+    assert_eq!(batches.each_ref().map(Vec::len), [EXPIRY_BATCH, EXPIRY_BATCH, 0], "no more until they are revoked");
+    batches.iter().flatten().for_each(|(id, _)| expiry.revoked(*id));
     // A few lost expiries do not block others.
-    let lost = [expiry.take_expired(5_020, 19), expiry.take_expired(5_020, 45)].concat();
-    assert_eq!(lost.len(), 64);
+    let lost = [expiry.take_expired(5_020, 19), expiry.take_expired(5_020, EXPIRY_BATCH)].concat();
+    assert_eq!(lost.len(), 19 + EXPIRY_BATCH);
     // Lost expiries are retried regardless of how many are in flight.
     assert_eq!(expiry.take_expired(5_020 + RETRY_MS, usize::MAX), lost);
-    assert_eq!(expiry.list().len(), 1_950, "handed out is not forgotten");
-}
-
-#[test]
-fn a_backlog_allows_at_most_two_batches_in_flight() {
-    let mut expiry = Expiry::new();
-    expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
-    let pieces = [5_000, 5_003, 5_004, 5_005, 6_000].map(|now_ms| expiry.take_piece(now_ms));
-    assert_eq!(pieces.each_ref().map(Vec::len), [32, 0, 32, 0, 0]);
-    pieces[0].iter().for_each(|(id, _)| expiry.revoked(*id));
-    assert_eq!([6_000, 6_001].map(|now_ms| expiry.take_piece(now_ms).len()), [512, 0]);
+    assert_eq!(expiry.list().len(), 2_000 - 2 * EXPIRY_BATCH, "handed out is not forgotten");
 }
 
 #[test]

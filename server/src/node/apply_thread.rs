@@ -11,27 +11,23 @@
 //! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
 
 use std::{
-    ops::RangeInclusive,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
-    thread,
     time::{Duration, Instant},
 };
-
-use conclave_proto::conclave::raft::v1 as entry;
 
 use super::{
     Answer,
     core::unwrap_change,
-    install::{Install, STEP_BYTES},
+    install::Install,
     log::{EntryKind, LogEntry, LogIo},
     mailbox::{Outcome, Ticket},
-    pace::{LEAST_RATE, Pace},
     queue::{Queue, Step, Taken},
     raft_thread::Event,
     shared::{Shared, Sorted},
     staging::Staging,
     stats::Stats,
-    thread::{behind, in_place_of, lock, stop_process},
+    thread::{in_place_of, lock, stop_process},
+    throttle::WorkClass,
 };
 use crate::{
     failure::Failure,
@@ -47,19 +43,6 @@ use crate::{
 /// Maximum entries per engine batch. Amortizes the fixed cost without delaying the first entry's response for long.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// Sizes of expiry commands for which apply yields the CPU, before and halfway through.
-///
-/// These sizes indicate a backlog that is near its target rate (`lease::backlog`). Such commands keep a core busy, and
-/// a thread woken on it would wait for the whole command. On a saturated machine yielding is costly, so commands grow
-/// beyond this range and yielding stops.
-const ENDED_AT_LEISURE: RangeInclusive<usize> = lease::FEW_HANDED_OUT..=4 * lease::FEW_HANDED_OUT;
-/// How long a snapshot install runs unthrottled, since this member's clients are waiting. Without this, a small state
-/// can take ten seconds on a busy machine.
-const INSTALL_AT_ONCE: Duration = Duration::from_secs(1);
-/// If pauses are allowed, throttling also starts after this many bytes.
-const SMALL_STATE: u64 = 16 << 20;
-/// Ratio of pause to work time in a throttled install. Other members may share the disk and cores.
-const INSTALL_REST: f32 = 3.0;
 
 #[derive(Debug)]
 pub(super) enum ApplyItem {
@@ -149,26 +132,13 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
     }
 
-    /// Completes an installation, if one has begun: at full speed first, then at low priority and with pauses.
+    /// Completes an installation, if one has begun.
     fn install_throttled(&mut self) -> Result<(), Failure> {
-        let may_rest = |apply: &Self| apply.shared.install_may_rest.load(Relaxed);
-        loop {
-            let Some(Installation { install, began, .. }) = &self.installing else { return Ok(()) };
-            if self.shared.host.now() - *began >= INSTALL_AT_ONCE || (install.bytes() >= SMALL_STATE && may_rest(self))
-            {
-                break;
-            }
-            self.step_install()?;
+        while self.is_installing() {
+            let delay = self.step_install()?;
+            self.shared.throttle.pause(delay);
         }
-        behind("install", || {
-            let mut pace = Pace::new(INSTALL_REST).at_least(LEAST_RATE, STEP_BYTES);
-            self.step_install()?;
-            while self.is_installing() {
-                pace.rest(!may_rest(self));
-                self.step_install()?;
-            }
-            Ok(())
-        })
+        Ok(())
     }
 
     pub(super) fn is_installing(&self) -> bool {
@@ -222,14 +192,12 @@ impl<Io: LogIo> ApplyThread<Io> {
         }
         let entries = std::mem::take(&mut batch.entries);
         batch.bytes = 0;
-        let (count, ended) = (entries.len(), leases_ended(&entries[0]));
+        let count = entries.len();
         self.operations.clear();
         self.operations.extend(entries.iter().map(super::apply_stats::operation));
         self.state.set_watched(self.shared.inbox.is_watched());
-        let offer_core: fn() = if ENDED_AT_LEISURE.contains(&ended) { thread::yield_now } else { || {} };
-        offer_core();
         let began = self.shared.host.now();
-        let applied = self.state.apply_with(entries, offer_core)?;
+        let applied = self.state.apply(entries)?;
         let took = self.shared.host.now() - began;
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.applied(&applied);
@@ -246,22 +214,20 @@ impl<Io: LogIo> ApplyThread<Io> {
         applied.iter().for_each(|one| digests.add(one.index, one.digest));
         drop(digests);
         self.tell(applied);
-        if ended > 0 {
-            // Assume that each later entry in the batch costs as much as one lease.
-            let took = self.shared.host.now() - began;
-            self.shared.keeper.ending_took(ended, took.mul_f64(ended as f64 / (ended + count - 1) as f64));
-        }
         Ok(())
     }
 
     /// Installs the next part of the snapshot. The receiver needs the staging lock too, so each part takes it separately.
-    pub(super) fn step_install(&mut self) -> Result<(), Failure> {
-        let Some(installation) = &mut self.installing else { return Ok(()) };
-        let is_done = installation.install.step(&mut lock(&self.staging), &mut self.state)?;
+    /// Returns the delay before the next part.
+    pub(super) fn step_install(&mut self) -> Result<Duration, Failure> {
+        let Some(Installation { install, .. }) = &mut self.installing else { return Ok(Duration::ZERO) };
+        let before = install.bytes();
+        let is_done = install.step(&mut lock(&self.staging), &mut self.state)?;
+        let delay = self.shared.throttle.charge(WorkClass::Recovery, install.bytes() - before);
         if let Some(installation) = self.installing.take_if(|_| is_done) {
             self.installed(installation);
         }
-        Ok(())
+        Ok(delay)
     }
 
     /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals
@@ -366,14 +332,6 @@ impl Batch {
 fn is_chore(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
-}
-
-/// Returns the number of leases that the entry expires.
-fn leases_ended(committed: &Committed) -> usize {
-    match committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref()) {
-        Some(entry::command::Kind::LeaseExpire(ends)) => ends.leases.len(),
-        _ => 0,
-    }
 }
 
 /// Decodes a committed entry. Stops the process on failure, since skipping the entry would make the state diverge.

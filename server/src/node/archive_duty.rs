@@ -1,14 +1,12 @@
 //! Coordinates snapshots on the Raft thread. It handles only metadata; other threads read and write the data.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use super::{
     apply_thread::ApplyItem,
     archives::{Archives, Outgoing},
     catch_up::Verdict,
     drive::{Effects, Input},
     log::LogIo,
-    message::{Aside, MessageKind},
+    message::MessageKind,
     raft_thread::{Event, RaftThread},
 };
 use crate::{
@@ -63,9 +61,6 @@ impl ArchiveDuty {
                 None => duty.closed.push(message.to),
             }
         }
-        for heartbeat in effects.send.iter_mut().filter(|message| message.kind == MessageKind::Heartbeat) {
-            heartbeat.aside = archives.may_rest(heartbeat.to).then(|| Box::new(Aside::MayRest));
-        }
         duty
     }
 }
@@ -80,9 +75,6 @@ impl<Io: LogIo> RaftThread<Io> {
             effects.rescues.clear();
         }
         let duty = ArchiveDuty::of(effects, &shared.archives, shared.identity.cluster, &shared.published, now_ms);
-        if let Some(may_rest) = effects.may_rest {
-            shared.install_may_rest.store(may_rest, Relaxed);
-        }
         if let Some(archive) = duty.install {
             tracing::info!(target: "conclave", index = archive.index.0, "installing snapshot");
             self.apply.push(ApplyItem::Install(archive));

@@ -18,7 +18,7 @@ use std::{
         Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use super::{
@@ -26,13 +26,13 @@ use super::{
     drive::Rescue,
     log::{LogIo, RealIo},
     message::{Message, MessageKind},
-    pace::{LEAST_RATE, Pace, Writes},
     pipe::{Giving, Taking},
     queue::Queue,
     raft_thread::Event,
     shared::Shared,
     staging::{Session, Staging, StagingFailed},
     thread::lock,
+    throttle::WorkClass,
 };
 use crate::{
     engine::View,
@@ -75,8 +75,6 @@ struct Inner {
     delivered: BTreeMap<MemberId, Delivered>,
     /// The commit index at the last poll.
     committed: LogIndex,
-    /// Whether anything was committed between the last two polls.
-    written: bool,
     /// Pins of all snapshots still being read, including closed ones.
     pins: Vec<Weak<Pin>>,
     /// Pins of backups. They retain no log, since no follower resumes from them.
@@ -100,10 +98,6 @@ pub struct Outgoing {
     number: u64,
 }
 
-/// Ratio of pause to work time for the sender while clients write: about 70% idle, subject to [`LEAST_RATE`]. Sender
-/// and receiver also run at low CPU priority (`thread::spawn_behind`). Measured by `make changes`.
-const REST: f32 = 2.5;
-
 /// The state of a transfer after a response from the follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
@@ -123,11 +117,6 @@ impl Outgoing {
     #[must_use]
     pub fn meta(&self) -> &ArchiveMeta {
         self.sender.meta()
-    }
-
-    /// Returns the next chunk, or `None` until the next response. See [`Archive::chunk_with`] for `progress`.
-    pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<ToReceiver> {
-        self.sender.next_chunk(progress).map(ToReceiver::Chunk)
     }
 }
 
@@ -288,7 +277,6 @@ impl Archives {
     pub fn look(&self, standing: &Standing, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
         let (leading, level) = (standing.leading, std::mem::replace(&mut inner.committed, standing.commit));
-        inner.written = standing.commit > level;
         inner.delivered.retain(|member, delivered| {
             if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
                 *delivered = Delivered { has: delivered.has.max(*matched), heard_ms: now_ms };
@@ -316,13 +304,6 @@ impl Archives {
 
     fn is_pressed(&self) -> bool {
         self.pressed.load(Relaxed)
-    }
-
-    /// Returns whether a follower may throttle its install: clients are writing, and the log that it needs next is
-    /// pinned and well below the limit.
-    pub(super) fn may_rest(&self, follower: MemberId) -> bool {
-        let inner = self.lock();
-        inner.written && inner.delivered.contains_key(&follower) && !self.is_pressed()
     }
 
     /// Returns the lowest index after which the log is pinned.
@@ -365,22 +346,27 @@ impl<I: LogIo> ArchiveDoor<I> {
         if !pipe.send(outgoing.begin()) {
             return !archives.is_open(outgoing);
         }
-        let mut pace = Pace::new(REST).at_least(LEAST_RATE, CHUNK_BYTES);
-        let mut writes = Writes::behind(self.shared.applied());
         while let Some(answer) = pipe.receive(PATIENCE) {
-            // Both waiting for a slow receiver and building chunks count as work time. Without client writes there is
-            // no need to pause.
-            pace.rest(writes.have_ceased(self.shared.applied(), Instant::now()) || archives.is_pressed());
             if self.handle_response(outgoing, answer) != Heard::GoesOn {
                 return true;
             }
-            while let Some(chunk) = outgoing.next_chunk(&mut |bytes| pace.passed(bytes)) {
+            while let Some((chunk, delay)) = self.next_chunk(outgoing) {
                 if !pipe.send(chunk) {
                     return !archives.is_open(outgoing);
                 }
+                self.shared.throttle.pause(delay);
             }
         }
         !archives.is_open(outgoing)
+    }
+
+    /// Returns the next chunk and the delay to observe after it, or `None` until the next response.
+    ///
+    /// The throttle is bypassed when the log after the snapshot is close to being truncated.
+    pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
+        let chunk = outgoing.sender.next_chunk()?;
+        let cost = if self.shared.archives.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
+        Some((ToReceiver::Chunk(chunk), self.shared.throttle.charge(WorkClass::Recovery, cost)))
     }
 
     /// Handles a response of the follower, and notifies Raft when the transfer ends.

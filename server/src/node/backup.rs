@@ -3,16 +3,15 @@
 use std::{
     io::{self, BufWriter, Write},
     sync::Arc,
-    time::Instant,
 };
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{
-    pace::{LEAST_RATE, Pace, TURN_BYTES, Writes},
     shared::Shared,
     thread::spawn_behind,
+    throttle::{QUANTUM_BYTES, WorkClass},
 };
 use crate::{
     engine::View,
@@ -22,7 +21,7 @@ use crate::{
     types::Revision,
 };
 
-/// Sent at once, between two rests. The thread that serves clients passes each piece on, and they wait for that (`docs/decisions/background-work.md`).
+/// Bytes per message. Other clients of the same thread wait while one is sent.
 const PIECE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,20 +30,6 @@ pub enum BackupFormat {
     Archive,
     /// etcd's snapshot format (`etcd_file`).
     Etcd,
-}
-
-impl BackupFormat {
-    /// Returns the throttle that applies while clients write.
-    ///
-    /// A backup is not urgent, and its reader may run on the same machine at normal priority. So it pauses several
-    /// times as long as it works. A 1:1 ratio raises write p99 by a factor of 1.8 (`make changes`).
-    fn pace(self) -> Pace {
-        match self {
-            Self::Archive => Pace::new(5.0).at_least(LEAST_RATE / 2, PIECE_BYTES),
-            // This format reads the state twice.
-            Self::Etcd => Pace::new(3.0).at_least(LEAST_RATE, PIECE_BYTES),
-        }
-    }
 }
 
 /// A stream of the state at one point in time. Dropping it cancels the backup.
@@ -60,8 +45,7 @@ impl Backup {
         let (view, point, pin) = shared.archives.backup(&shared.published)?;
         let (to, pieces) = mpsc::channel(1);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let (pace, writes) = (format.pace(), Writes::behind(point.index));
-        let outlet = Outlet { to, left: estimate, pace, writes, shared };
+        let outlet = Outlet { to, left: estimate, uncharged: 0, shared };
         let work = move || {
             let _pin = pin;
             match format {
@@ -77,8 +61,8 @@ impl Backup {
 struct Outlet {
     to: mpsc::Sender<(Bytes, u64)>,
     left: u64,
-    pace: Pace,
-    writes: Writes,
+    /// Bytes not yet charged to the throttle.
+    uncharged: u64,
     shared: Arc<Shared>,
 }
 
@@ -87,13 +71,10 @@ impl Outlet {
         let meta = ArchiveMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
         let (mut archive, mut saving) = (Archive::new(view, meta, compacted), Saving::new());
         for number in 0.. {
-            let Some(chunk) = archive.chunk_with(number, &mut |bytes| self.pace.passed(bytes)) else { break };
+            let Some(chunk) = archive.chunk(number) else { break };
             self.left = self.left.max(chunk.bytes.len() as u64 + 1);
             for piece in chunk.bytes.chunks(PIECE_BYTES) {
-                for turn in piece.chunks(TURN_BYTES) {
-                    saving.pass(turn);
-                    self.pace.passed(turn.len());
-                }
+                saving.pass(piece);
                 self.send(chunk.bytes.slice_ref(piece))?;
             }
         }
@@ -102,28 +83,23 @@ impl Outlet {
     }
 
     fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
-        let mut read = 0;
-        let export = Export::measure(view, point, &mut |bytes| {
-            self.pace.passed(bytes);
-            read += bytes;
-            if read >= PIECE_BYTES {
-                read = 0;
-                self.rest();
-            }
-        });
+        let export = Export::measure(view, point, &mut |bytes| self.throttle(bytes));
         export.write(&mut BufWriter::with_capacity(PIECE_BYTES, Self { left: export.bytes(), ..self }))
     }
 
     fn send(&mut self, piece: Bytes) -> io::Result<()> {
         self.left = self.left.saturating_sub(piece.len() as u64);
-        self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        self.rest();
-        Ok(())
+        self.throttle(piece.len());
+        self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Pauses if clients are writing. Skips the pause once the reader is gone, to free the backup slot sooner.
-    fn rest(&mut self) {
-        self.pace.rest(self.writes.have_ceased(self.shared.applied(), Instant::now()) || self.to.is_closed());
+    /// Does not pause once the reader is gone, to free the backup slot sooner.
+    fn throttle(&mut self, bytes: usize) {
+        self.uncharged += bytes as u64;
+        if self.uncharged >= QUANTUM_BYTES && !self.to.is_closed() {
+            let throttle = &self.shared.throttle;
+            throttle.pause(throttle.charge(WorkClass::Background, std::mem::take(&mut self.uncharged)));
+        }
     }
 }
 

@@ -218,8 +218,6 @@ pub struct Effects {
     /// The staged snapshot, to install before applying `committed`.
     pub install: Option<ArchiveMeta>,
     pub committed: Vec<LogEntry>,
-    /// Set after a heartbeat: whether a snapshot install may pause. Never true on a voter, which quorums need.
-    pub may_rest: Option<bool>,
     /// Followers that need a snapshot opened. Repeated until one is.
     pub wants_archive: Vec<MemberId>,
     /// Recovering members that need a snapshot, with its minimum index. Repeated while they need it.
@@ -470,9 +468,6 @@ impl<Io: LogIo> Driver<Io> {
         if self.core.knows(message.from) {
             self.links.heard(message.from, now_ms);
             self.followers.heard(message.from, now_ms);
-        }
-        if message.kind == MessageKind::Heartbeat {
-            effects.may_rest = Some(!self.standing.voter && message.aside.as_deref() == Some(&Aside::MayRest));
         }
         match message.kind {
             MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),

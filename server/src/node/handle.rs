@@ -319,6 +319,11 @@ impl Handle {
         &self.shared.stats
     }
 
+    #[must_use]
+    pub fn throttle(&self) -> &super::Throttle {
+        &self.shared.throttle
+    }
+
     /// Whether clients may be served.
     #[must_use]
     pub fn readiness(&self) -> &super::ReadinessGate {

@@ -4,11 +4,11 @@
 //! `--compaction-sleep-interval` after every `--compaction-batch-limit` revisions.
 //!
 //! Conclave deletes whole files at once and rewrites the rest in chunks that span many revisions. Between chunks it
-//! pauses as long as etcd would for those revisions. Doubling the interval or halving the limit therefore doubles the
-//! duration.
+//! pauses as long as etcd would for those revisions. It pauses longer if the background rate requires it.
 
 use std::time::{Duration, Instant};
 
+use super::throttle::{QUANTUM_BYTES, Throttle, WorkClass};
 use crate::{
     engine::{Engine, Family, Key, Piece, Read},
     types::Revision,
@@ -44,6 +44,9 @@ pub(super) struct GivingBack {
     pieces: Vec<Piece>,
     rest: Duration,
     rested: Option<Instant>,
+    /// Rewritten bytes not yet charged to the throttle. Charging a whole chunk at once would stall other jobs.
+    uncharged: u64,
+    throttled_until: Option<Instant>,
 }
 
 impl GivingBack {
@@ -54,7 +57,7 @@ impl GivingBack {
             Some(Ok(Key::Log { revision, .. })) => revision,
             _ => Revision(0),
         };
-        Self { pace, from, pieces: Vec::new(), rest: Duration::ZERO, rested: None }
+        Self { pace, from, pieces: Vec::new(), rest: Duration::ZERO, rested: None, uncharged: 0, throttled_until: None }
     }
 
     /// Plans the work after history below `floor` was dropped. A non-empty plan subsumes any unfinished one.
@@ -76,19 +79,26 @@ impl GivingBack {
         self.pieces.clear();
     }
 
-    /// Returns the delay before the next chunk, or `None` if none is left.
+    /// Returns the delay before the next step, or `None` if no work is left.
     pub(super) fn wait(&self, now: Instant) -> Option<Duration> {
-        let rested = self.rested.map_or(Duration::ZERO, |rested| rested.saturating_duration_since(now));
-        (!self.pieces.is_empty()).then_some(rested)
+        let until = if self.uncharged > 0 { self.throttled_until } else { self.throttled_until.max(self.rested) };
+        let delay = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        (self.uncharged > 0 || !self.pieces.is_empty()).then_some(delay)
     }
 
-    /// Compacts a chunk if one is due. `hurry` skips the pause when the space is needed.
-    pub(super) fn step(&mut self, engine: &Engine, now: Instant, hurry: bool) {
-        if self.wait(now).is_some_and(|wait| hurry || wait.is_zero())
+    /// Compacts a chunk if one is due. `hurry` skips all pauses when the space is needed.
+    pub(super) fn step(&mut self, engine: &Engine, throttle: &Throttle, now: Instant, hurry: bool) {
+        if (hurry || (self.uncharged == 0 && self.wait(now) == Some(Duration::ZERO)))
             && let Some(piece) = self.pieces.pop()
         {
             engine.compact(&piece);
             self.rested = Some(now + self.rest);
+            self.uncharged = if hurry { 0 } else { piece.bytes };
+        }
+        while self.uncharged > 0 && self.throttled_until <= Some(now) {
+            let bytes = self.uncharged.min(QUANTUM_BYTES);
+            self.uncharged -= bytes;
+            self.throttled_until = Some(now + throttle.charge(WorkClass::Background, bytes));
         }
     }
 }
@@ -100,6 +110,7 @@ mod tests {
     use super::*;
     use crate::{
         engine::{Batch, EngineOptions},
+        node::{Host, ThrottleRates},
         types::Sub,
     };
 
@@ -136,14 +147,16 @@ mod tests {
         // One chunk for each of three small families. 2,000 revisions at 3 ms each are spread over three pauses.
         let (now, rest) = (Instant::now(), Duration::from_secs(2));
         assert_eq!((giving.pieces.len(), giving.wait(now)), (3, Some(Duration::ZERO)));
-        giving.step(&engine, now, false);
-        giving.step(&engine, now + rest / 2, false);
+        giving.step(&engine, &Throttle::default(), now, false);
+        giving.step(&engine, &Throttle::default(), now + rest / 2, false);
         assert_eq!((giving.pieces.len(), giving.wait(now + rest / 2)), (2, Some(rest / 2)));
         assert_eq!(entries(), 2_996, "the index comes next");
-        giving.step(&engine, now + rest, false);
+        let slow = Throttle::new(ThrottleRates { background_bytes: 1, ..Default::default() }, Host::default());
+        giving.step(&engine, &slow, now + rest, false);
+        assert!(giving.wait(now + rest) > Some(100 * rest), "the background rate applies too");
         assert_eq!((giving.pieces.len(), entries()), (1, 995));
         // There is no pause when the space is needed.
-        giving.step(&engine, now + rest, true);
+        giving.step(&engine, &Throttle::default(), now + rest, true);
         assert_eq!(giving.wait(now + rest), None);
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Bytes installed per step. Bounds the wait for the snapshot receiver and for threads that need the CPU.
-pub(super) const STEP_BYTES: usize = 64 << 10;
+const STEP_BYTES: usize = 64 << 10;
 
 /// Why an install failed. The previous state remains.
 #[derive(Debug, thiserror::Error)]

@@ -5,20 +5,21 @@
 //! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
 //! grant. An expiry is valid only in the term in which it was proposed.
 
-use std::{
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
+use std::sync::{
+    Mutex, MutexGuard,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 
-use super::{asks::fresh_ms, thread::lock};
+use super::{
+    asks::fresh_ms,
+    thread::lock,
+    throttle::{Throttle, WorkClass},
+};
 use crate::{
     error::Error,
-    lease::{self, Expiry, Note},
+    lease::{self, EXPIRY_BATCH, Expiry, Note},
     mvcc::ReadView,
     state::LeaseEffect,
     types::{LeaseId, LogIndex, Term},
@@ -39,6 +40,8 @@ fn left(note: Note) -> LeaseLeft {
 struct Inner {
     expiry: Expiry,
     term: Option<Term>,
+    /// The throttle allows no further expiry before this time.
+    throttled_until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -119,8 +122,8 @@ impl Keeper {
 
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
     /// tick.
-    pub fn due(&self, term: Term, now_ms: u64) -> Vec<command::Kind> {
-        let ends = self.ends(term, now_ms);
+    pub fn due(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Vec<command::Kind> {
+        let ends = self.ends(term, throttle, now_ms);
         let notes = self.with(term, |expiry| expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK));
         let leases: Vec<_> = notes.unwrap_or_default().into_iter().map(left).collect();
         let notes = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
@@ -128,18 +131,19 @@ impl Keeper {
     }
 
     /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
-    pub fn ends(&self, term: Term, now_ms: u64) -> Option<command::Kind> {
-        let taken = self.with(term, |expiry| (expiry.take_piece(now_ms), expiry.has_due(now_ms)));
-        let (expired, more_wait) = taken.unwrap_or_default();
-        self.backlog.store(more_wait, Relaxed);
+    pub fn ends(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Option<command::Kind> {
+        let (mut inner, mut expired) = (self.lock(), Vec::new());
+        let is_leader = inner.term == Some(term);
+        if is_leader && now_ms >= inner.throttled_until_ms {
+            let batch = throttle.rate(WorkClass::LeaseExpiry).unwrap_or(u64::MAX).min(EXPIRY_BATCH as u64);
+            expired = inner.expiry.take_expired(now_ms, batch as usize);
+            let delay = throttle.charge(WorkClass::LeaseExpiry, expired.len() as u64);
+            inner.throttled_until_ms = now_ms + delay.as_millis() as u64;
+        }
+        self.backlog.store(is_leader && inner.expiry.has_due(now_ms), Relaxed);
         let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
         let leases: Vec<_> = expired.into_iter().map(end).collect();
         (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))
-    }
-
-    /// See [`Expiry::ending_took`].
-    pub fn ending_took(&self, leases: usize, time: Duration) {
-        self.lock().expiry.ending_took(leases, time);
     }
 
     /// Returns whether expired leases were left waiting at the last poll. Takes no lock.

@@ -29,6 +29,7 @@ use super::{
     staging::Staging,
     start::NodeConfig,
     thread::spawn,
+    throttle::WorkClass,
     transport::Transport,
     watch_thread::WatchThread,
 };
@@ -36,6 +37,7 @@ use crate::{
     auth::Tokens,
     engine::Engine,
     error::Error,
+    removal,
     state::State,
     types::LogIndex,
     watch::{HubOptions, Inbox},
@@ -149,7 +151,7 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
     let (keeper, bounds) = (Keeper::new(config.election_ms), (config.quota_bytes, config.max_writes));
     let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
     Shared::new(parts.identity, parts.state.published(), inbox, keeper, &parts.transport, bounds, tokens)
-        .with_host(config.host.clone())
+        .with_host(config.host.clone(), config.throttle)
 }
 
 /// Builds the stages and connects them.
@@ -198,7 +200,12 @@ pub(super) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         apply: ApplyThread::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
         watch: WatchThread::new(Arc::clone(&shared), hub_options(&config, identity)),
         reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), cut_below, keep, pace),
-        feeder: Feeder { reader: reader.clone(), fetches, raft: Arc::clone(&events) },
+        feeder: Feeder {
+            reader: reader.clone(),
+            fetches,
+            raft: Arc::clone(&events),
+            throttle: Arc::clone(&shared.throttle),
+        },
         snapshots: Arc::new(ArchiveDoor::new(staging, Arc::clone(&shared), events)),
         read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
         shared,
@@ -214,6 +221,8 @@ pub(super) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceWatch::begun(config.data_dir, ballast, Arc::clone(&shared.space));
     let (reader, seed) = (feeder.reader.clone(), config.host.random());
+    let throttle = Arc::clone(&shared.throttle);
+    removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
     // Never joined: it ends with its queue, and by then Raft needs no more entries.
     spawn("feeder", move || feeder.run())?;
     let running = Running {
@@ -274,6 +283,7 @@ impl Running {
     /// Rejects new requests, completes those in flight, and makes everything durable.
     pub(super) fn stop(self) {
         self.shared.set_stopping();
+        self.shared.throttle.stop();
         let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_AMONG_OTHERS };
         while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
             std::thread::park_timeout(DRAIN_LOOK);

@@ -183,7 +183,7 @@ pub enum Aside {
     Stretch { after: LogIndex, sum: Option<u64> },
     /// For `AppendResponse` and `HeartbeatResponse`: the sender is installing a snapshot.
     Installing,
-    /// For `Heartbeat`: the receiver may throttle its snapshot install.
+    /// For `Heartbeat`: sent only by older leaders, and ignored.
     MayRest,
 }
 

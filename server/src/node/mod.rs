@@ -112,13 +112,13 @@ mod staging;
 
 mod host;
 mod mailbox;
-mod pace;
 mod pipe;
 mod queue;
 mod roster;
 mod shared;
 mod stats;
 mod thread;
+mod throttle;
 mod transport;
 
 mod archives;
@@ -202,7 +202,6 @@ pub use self::{
         Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, PEER_PROTOCOL, Recover,
         RecoverState,
     },
-    pace::{Pace, TURN_BYTES},
     pipe::{Giving, Pipe, Taking, pipe},
     publish::Publisher,
     readiness::{Integrity, Readiness, ReadinessGate},
@@ -218,6 +217,7 @@ pub use self::{
     stats::{BUCKETS_US, Histogram, ROUND_TRIPS_US, Stats, Traffic},
     stepped::{Queued, Stepped},
     thread::{EXIT_STATE, give_way, spawn},
+    throttle::{Throttle, ThrottleRates, WorkClass},
     transport::{Lane, Outbox, Transport},
     volume::{Area, Mounted, Volume},
 };

@@ -209,7 +209,9 @@ impl<Io: LogIo> RaftThread<Io> {
             inputs.extend(self.input(now_ms, event));
         }
         if more_ran_out {
-            self.mind_leases(&mut inputs, |keeper, term| keeper.ends(term, now_ms).into_iter().collect());
+            self.mind_leases(&mut inputs, |keeper, term| {
+                keeper.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
+            });
         }
         if periodic {
             self.periodic(now_ms, &mut inputs);
@@ -269,7 +271,7 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         inputs.extend((0..ticks).map(|_| Input::Tick));
         self.shared.set_coarse_ms(now_ms);
-        self.mind_leases(inputs, |keeper, term| keeper.due(term, now_ms));
+        self.mind_leases(inputs, |keeper, term| keeper.due(term, &self.shared.throttle, now_ms));
         if now_ms >= self.clock.next_look_ms {
             self.clock.next_look_ms = now_ms + LOOK_MS;
             self.look_after_integrity(now_ms);
@@ -285,7 +287,7 @@ impl<Io: LogIo> RaftThread<Io> {
 
     /// Proposes the due lease commands. Runs on each tick and after revocations, so a mass expiry proceeds in small
     /// consecutive batches.
-    fn mind_leases(&mut self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
+    fn mind_leases(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
         let term = self.driver.standing().term;
         if !self.driver.has_applied_what_was_left() {
             return;

@@ -146,7 +146,7 @@ impl<Io: LogIo> Reclaim<Io> {
             self.shared.stats.flushes.record(self.shared.host.now() - began);
         }
         let hurry = self.was_scarce || self.shared.quota.is_tight();
-        self.history.step(&self.engine, self.shared.host.now(), hurry);
+        self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.after_flush();
         self.squeeze();

@@ -16,14 +16,12 @@ use super::{
     shared::Shared,
     stats::Stats,
     thread::spawn_behind,
+    throttle::{QUANTUM_BYTES, WorkClass},
 };
 use crate::{engine::Scrub, types::LogIndex};
 
 /// Maximum delay before the first scrub, so that members restarted daily still run one.
 const FIRST: Duration = Duration::from_secs(3_600);
-/// Ratio of pause to work time.
-const REST: u32 = 9;
-const LOG_PIECE_BYTES: u64 = 1 << 20;
 /// Consecutive identical errors, with pauses between, needed to report damage. This rules out races with files being
 /// created or deleted.
 const CONFIRMED: usize = 3;
@@ -93,17 +91,22 @@ impl<Io: LogIo> Scrubber<Io> {
         (self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)).then_some(())
     }
 
+    fn throttle(&self, bytes: usize) -> Option<()> {
+        self.rest(self.shared.throttle.charge(WorkClass::Background, bytes as u64))
+    }
+
     fn read_log(&self) -> Option<Result<(), String>> {
         let (mut next, end) = (LogIndex(0), self.shared.applied().next());
         while next < end {
-            let began = Instant::now();
-            next = match self.log.read(next, end, LOG_PIECE_BYTES) {
-                Ok(entries) => entries.last().map_or(end, |entry| entry.index.next()),
+            next = match self.log.read(next, end, QUANTUM_BYTES) {
+                Ok(entries) => {
+                    self.throttle(entries.iter().map(|entry| entry.data.len()).sum())?;
+                    entries.last().map_or(end, |entry| entry.index.next())
+                }
                 Err(ReadError::Cut) => self.log.first_index(),
                 Err(ReadError::Unavailable) => end,
                 Err(damage) => return Some(Err(damage.to_string())),
             };
-            self.rest(began.elapsed() * REST)?;
         }
         Some(Ok(()))
     }
@@ -111,13 +114,7 @@ impl<Io: LogIo> Scrubber<Io> {
     fn read_store(&self) -> Option<Result<(), String>> {
         let (mut scrub, mut met) = (self.store.clone(), Vec::new());
         while !scrub.is_done() {
-            let mut began = Instant::now();
-            let stepped = scrub.step(&mut || {
-                let goes_on = self.rest(began.elapsed() * REST).is_some();
-                began = Instant::now();
-                goes_on
-            });
-            match stepped {
+            match scrub.step(&mut |bytes| self.throttle(bytes).is_some()) {
                 Ok(()) => met.clear(),
                 Err(damage) => {
                     met.retain(|before| *before == damage);

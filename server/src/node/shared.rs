@@ -36,6 +36,7 @@ use super::{
     space::SpaceFacts,
     stats::Stats,
     thread::lock,
+    throttle::{Throttle, ThrottleRates},
     transport::Transport,
 };
 use crate::{
@@ -76,6 +77,7 @@ pub(super) struct Shared {
     pub(super) reclaim: Nudges,
     pub(super) archives: Arc<Archives>,
     pub(super) space: Arc<SpaceFacts>,
+    pub(super) throttle: Arc<Throttle>,
     pub(super) quota: Quota,
     pub(super) findings: Findings,
     pub(super) readiness: ReadinessGate,
@@ -103,8 +105,6 @@ pub(super) struct Shared {
     lost_ms: AtomicU64,
     connected_since_ms: AtomicU64,
     committed: AtomicU64,
-    /// `Effects::may_rest`, as of the last heartbeat.
-    pub(super) install_may_rest: AtomicBool,
     applied: AtomicU64,
     local_reads_from: AtomicU64,
     stopping: AtomicBool,
@@ -140,6 +140,7 @@ impl Shared {
             reclaim: Nudges::default(),
             archives: Arc::default(),
             space: Arc::default(),
+            throttle: Arc::default(),
             quota: Quota::new(quota_bytes),
             findings: Findings::new(applied),
             readiness: ReadinessGate::default(),
@@ -162,7 +163,6 @@ impl Shared {
             lost_ms: AtomicU64::new(0),
             connected_since_ms: AtomicU64::new(NEVER),
             committed: AtomicU64::new(applied.0),
-            install_may_rest: AtomicBool::new(false),
             applied: AtomicU64::new(applied.0),
             local_reads_from: AtomicU64::new(CLOSED),
             stopping: AtomicBool::new(false),
@@ -173,9 +173,10 @@ impl Shared {
         }
     }
 
-    pub(super) fn with_host(self, host: Host) -> Self {
+    pub(super) fn with_host(self, host: Host, rates: ThrottleRates) -> Self {
         let archives = Arc::new(Archives::in_chunks_of(host.snapshot_chunk_bytes));
-        Self { started: host.now(), archives, host, ..self }
+        let throttle = Arc::new(Throttle::new(rates, host.clone()));
+        Self { started: host.now(), archives, throttle, host, ..self }
     }
 
     /// A timestamped entry that this member proposes. It has no ticket yet.

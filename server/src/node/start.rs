@@ -31,6 +31,7 @@ use super::{
     roster::Roster,
     shared::Identity,
     staging::Staging,
+    throttle::ThrottleRates,
     transport::Transport,
     volume::{Area, Mounted, Volume},
 };
@@ -95,6 +96,7 @@ pub struct NodeConfig {
     pub hold_ballast: bool,
     pub keep_log: KeepLog,
     pub history_pace: HistoryPace,
+    pub throttle: ThrottleRates,
     pub care: Care,
     pub watch_progress_interval_ms: u64,
     pub max_watchers: MaxWatchers,
@@ -140,6 +142,7 @@ impl NodeConfig {
             hold_ballast: false,
             keep_log: KeepLog::DEFAULT,
             history_pace: HistoryPace::DEFAULT,
+            throttle: ThrottleRates::default(),
             care: Care { scrub: Duration::ZERO, heals: false },
             watch_progress_interval_ms: 600_000,
             max_watchers: MaxWatchers::USUAL,

@@ -72,23 +72,21 @@ impl<Io: LogIo> Stepped<Io> {
         Ok(log.step(&mut log.batches.take_first(batches))?)
     }
 
-    /// Applies up to `items` queued items, or installs the next part of a snapshot.
-    pub fn step_apply(&mut self, items: usize) -> Result<(), Failure> {
+    /// Applies up to `items` queued items, or installs the next part of a snapshot. Returns the throttle's delay.
+    pub fn step_apply(&mut self, items: usize) -> Result<Duration, Failure> {
         let Replica { apply, raft, .. } = &mut self.replica;
         if apply.is_installing() {
             return apply.step_install();
         }
         self.deferred.extend(raft.apply.take_first(items));
-        apply.step(&mut self.deferred)
+        apply.step(&mut self.deferred).map(|()| Duration::ZERO)
     }
 
-    /// Serves the oldest request for entries that a follower needs from disk.
-    pub fn step_feeder(&mut self) -> Result<(), Failure> {
+    /// Serves the oldest request for entries that a follower needs from disk. Returns the throttle's delay.
+    pub fn step_feeder(&mut self) -> Result<Duration, Failure> {
         let feeder = &self.replica.feeder;
-        for fetch in feeder.fetches.take_first(1) {
-            feeder.step(fetch)?;
-        }
-        Ok(())
+        let Some(fetch) = feeder.fetches.take_first(1).pop() else { return Ok(Duration::ZERO) };
+        Ok(feeder.step(fetch)?)
     }
 
     /// Returns whether another step is due at once.

@@ -3,7 +3,7 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Mutex, MutexGuard, PoisonError},
-    thread::{Builder, JoinHandle, scope},
+    thread::{Builder, JoinHandle},
 };
 
 use crate::{failure::Failure, state};
@@ -58,20 +58,6 @@ pub(super) fn spawn_behind<R: Send + 'static>(
     spawn(name, move || {
         give_way();
         run()
-    })
-}
-
-/// Runs `run` at background priority and waits for it. Uses a new thread because the caller could not restore its own
-/// priority.
-pub(super) fn behind<R: Send>(name: &'static str, run: impl FnOnce() -> R + Send) -> R {
-    let run = || {
-        give_way();
-        run()
-    };
-    scope(|scope| match Builder::new().name(name.to_owned()).spawn_scoped(scope, run).map(|thread| thread.join()) {
-        Ok(Ok(result)) => result,
-        Ok(Err(_)) => stop_process(broken(format!("the thread {name} panicked"))),
-        Err(error) => stop_process(broken(format!("cannot start the thread {name}: {error}"))),
     })
 }
 

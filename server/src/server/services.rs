@@ -52,6 +52,11 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         hold_ballast: true,
         keep_log: keep_log(config.raft_log),
         history_pace: HistoryPace { batch: config.compaction.batch, rest_ms: milliseconds(config.compaction.rest) },
+        throttle: node::ThrottleRates {
+            recovery_bytes: config.throttle.recovery_bytes,
+            background_bytes: config.throttle.background_bytes,
+            expired_leases: config.throttle.expired_leases,
+        },
         care: Care { scrub: config.checks.scrub, heals: config.checks.heals },
         watch_progress_interval_ms: milliseconds(config.watch_progress_interval),
         memory: memory.clone(),

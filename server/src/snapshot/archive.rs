@@ -109,19 +109,13 @@ impl Archive {
     /// Returns a chunk, or `None` past the end. Cheap for the current or next chunk.
     #[must_use]
     pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
-        self.chunk_with(number, &mut |_| {})
-    }
-
-    /// Like [`Archive::chunk`], and calls `progress` with the size of each record read.
-    #[must_use]
-    pub fn chunk_with(&mut self, number: u64, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
         let from = number.checked_mul(self.chunk_bytes as u64)?;
         if from < self.ready_from {
             self.go_back(from);
         }
         // Generate at least one extra byte to detect the last chunk.
         while self.ready_from + self.ready.len() as u64 <= from + self.chunk_bytes as u64 {
-            if !self.make_more(from, progress) {
+            if !self.make_more(from) {
                 break;
             }
         }
@@ -148,7 +142,7 @@ impl Archive {
     }
 
     /// Generates the header, a block or the footer, and drops data before `wanted`. Returns false at the end.
-    fn make_more(&mut self, wanted: u64, progress: &mut dyn FnMut(usize)) -> bool {
+    fn make_more(&mut self, wanted: u64) -> bool {
         let made_to = self.ready_from + self.ready.len() as u64;
         self.note(made_to);
         let bytes = match std::mem::replace(&mut self.next, Place::Nothing) {
@@ -158,7 +152,7 @@ impl Archive {
                 self.next = Place::Records { family: 0, after: None };
                 head
             }
-            Place::Records { family, after } => match self.block(family, after, progress) {
+            Place::Records { family, after } => match self.block(family, after) {
                 Some(block) => block,
                 None => return true,
             },
@@ -175,7 +169,7 @@ impl Archive {
     }
 
     /// Returns a family's next block, or `None` if it has no more records.
-    fn block(&mut self, place: usize, after: Option<Vec<u8>>, progress: &mut dyn FnMut(usize)) -> Option<Vec<u8>> {
+    fn block(&mut self, place: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
         let family = Family::ALL[place];
         // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
         let begin = || match family {
@@ -194,7 +188,6 @@ impl Archive {
                 block.add(key, value);
                 last = block.is_full().then(|| key.to_vec());
             }
-            progress(key.len() + value.len());
             sweep.advance();
         }
         self.counts[place] += u64::from(block.count());

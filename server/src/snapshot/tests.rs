@@ -257,13 +257,13 @@ fn transfers_complete_despite_disconnects() {
         let mut sender = Sender::new(archive(&engine));
         let mut receiver = Receiver::new(meta());
         let mut disk = vec![0; all.len()];
-        assert_eq!(sender.next_chunk(&mut |_| {}), None, "nothing before the receiver has spoken");
+        assert_eq!(sender.next_chunk(), None, "nothing before the receiver has spoken");
         assert_eq!(sender.begin(Term(9)), ToReceiver::Begin { meta: meta(), term: Term(9) });
         let mut answers = vec![ToSender::Have(receiver.have())];
         let mut link: Vec<Chunk> = Vec::new();
         'transfer: loop {
             match rng.random_range(0..20) {
-                0..8 => link.extend(sender.next_chunk(&mut |_| {})),
+                0..8 => link.extend(sender.next_chunk()),
                 8..14 if !link.is_empty() => {
                     let chunk = link.remove(0);
                     let judged = receiver.chunk(&chunk).unwrap();
@@ -341,7 +341,7 @@ fn invalid_responses_end_the_transfer() {
     let mut sender = Sender::new(archive(&engine));
     sender.begin(Term(9));
     assert_eq!(sender.hear(ToSender::Have(0)), Verdict::GoesOn);
-    while sender.next_chunk(&mut |_| {}).is_some() {}
+    while sender.next_chunk().is_some() {}
     assert_eq!(sender.hear(ToSender::Have(WINDOW_CHUNKS + 1)), Verdict::Over, "more than was sent");
     assert_eq!(sender.hear(ToSender::Have(3)), Verdict::GoesOn);
     assert_eq!(sender.hear(ToSender::Have(2)), Verdict::Over, "fewer than before");
@@ -349,7 +349,7 @@ fn invalid_responses_end_the_transfer() {
     assert_eq!(sender.hear(ToSender::Refused(Refusal::Unwanted)), Verdict::Done, "it has as much");
     sender.begin(Term(9));
     assert_eq!(sender.hear(ToSender::Have(u64::MAX)), Verdict::GoesOn);
-    assert_eq!(sender.next_chunk(&mut |_| {}), None);
+    assert_eq!(sender.next_chunk(), None);
 }
 
 /// Returns the snapshot with its file trailer.

@@ -81,13 +81,13 @@ impl Sender {
     }
 
     /// Returns the next chunk, or `None` before the receiver's first response, while the window is full, and at the
-    /// end. See [`Archive::chunk_with`] for `progress`.
-    pub fn next_chunk(&mut self, progress: &mut dyn FnMut(usize)) -> Option<Chunk> {
+    /// end.
+    pub fn next_chunk(&mut self) -> Option<Chunk> {
         if self.next >= self.have?.saturating_add(WINDOW_CHUNKS) || self.end.is_some_and(|end| self.next >= end) {
             return None;
         }
         // `None` only if the receiver claims more chunks than exist, which its own checks will detect.
-        let chunk = self.archive.chunk_with(self.next, progress)?;
+        let chunk = self.archive.chunk(self.next)?;
         self.next += 1;
         if chunk.last {
             self.end = Some(self.next);

@@ -160,11 +160,6 @@ impl State {
     ///
     /// On `Err`, the member must stop. The offending entry has not changed the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
-        self.apply_with(entries, || {})
-    }
-
-    /// Like [`State::apply`], but calls `halfway` just before the last engine write.
-    pub fn apply_with(&mut self, entries: Vec<Committed>, halfway: fn()) -> Result<Vec<Applied>, Stop> {
         assert!(self.installing.is_none(), "no entry is applied during a snapshot installation");
         let mut writer = self.writer();
         let mut done = Vec::with_capacity(entries.len());
@@ -182,7 +177,6 @@ impl State {
             done.push(applied?);
         }
         if !done.is_empty() {
-            halfway();
             self.commit(&mut writer);
         }
         Ok(done)

@@ -1,7 +1,7 @@
 //! Simulates snapshot transfers to followers that need truncated entries. The server's own types make all decisions.
 //! This module delivers frames one by one, delays them, cuts connections and crashes either end.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use conclave_server::{
     node::{Heard, Incoming, Outgoing},
@@ -160,8 +160,14 @@ impl World {
         match member.node.snapshots().handle_response(&mut transfer.outgoing, answer) {
             Heard::GoesOn => {
                 let frames = &mut transfer.link.as_mut().expect("a response arrived").frames;
-                frames.extend(std::iter::from_fn(|| transfer.outgoing.next_chunk(&mut |_| {})));
-                self.carry_later(number, transfer, self.options.archive_us);
+                let mut pause = Duration::ZERO;
+                while let Some((chunk, delay)) = member.node.snapshots().next_chunk(&mut transfer.outgoing) {
+                    frames.push_back(chunk);
+                    // The clock stands still here, so each delay includes the earlier ones.
+                    pause = delay;
+                }
+                self.counts.throttle_pauses += u64::from(!pause.is_zero());
+                self.carry_later(number, transfer, self.options.archive_us + pause.as_micros() as u64);
             }
             Heard::Closed => {}
             Heard::Over(ok) => {

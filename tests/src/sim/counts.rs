@@ -120,6 +120,7 @@ counts! {
     log_cuts: "log truncations", always;
     archives_sent: "snapshots sent", many;
     archive_chunks: "snapshot chunks", many;
+    throttle_pauses: "pauses imposed by the recovery rate", seldom;
     archives_cut: "snapshot transfers interrupted", seldom;
     archives_resumed: "snapshot transfers resumed", seldom;
     archives_passed_on: "snapshot transfers resumed by another leader", seldom;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use conclave_server::{
     engine::EngineOptions,
     node::{
-        Care, FeedConfig, Host, InitialMember, KeepLog, Mode, NodeConfig, Opening, StartError,
+        Care, FeedConfig, Host, InitialMember, KeepLog, Mode, NodeConfig, Opening, StartError, ThrottleRates,
         log::{HardState, Recovered},
     },
     state::State,
@@ -30,6 +30,9 @@ const POLL_INTERVAL_US: u64 = 50_000;
 const LONG_REPLAY_ENTRIES: usize = 50;
 /// So little log that a follower which is briefly away needs a snapshot.
 const KEEP_LITTLE: KeepLog = KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
+/// Low enough to delay work on the simulator's small states.
+const LOW_RATES: ThrottleRates =
+    ThrottleRates { recovery_bytes: 128 << 10, background_bytes: 64 << 10, expired_leases: 40 };
 
 /// The member at `http://mN:2380` has ID N, which keeps traces readable.
 fn member_id(peer_urls: &[String], _token: &str) -> MemberId {
@@ -58,6 +61,7 @@ impl World {
                 Options { archives: false, .. } => KeepLog { entries: 500, ..KeepLog::DEFAULT },
                 _ => KEEP_LITTLE,
             },
+            throttle: if self.seed % 4 == 3 { LOW_RATES } else { ThrottleRates::default() },
             care: Care { scrub: Duration::ZERO, heals: true },
             host: Host {
                 simulator: Some(machine.probe.clone()),

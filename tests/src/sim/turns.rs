@@ -1,5 +1,7 @@
 //! Steps the stages of a member's event loop, and shows the judge what each step did.
 
+use std::time::Duration;
+
 use conclave_proto::{
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb::{self as pb, request_op::Request},
@@ -71,7 +73,10 @@ impl World {
             }
             Thread::Apply if machine.apply_stalled_until_us > self.schedule.now_us() => {}
             Thread::Apply => self.step_apply(place)?,
-            Thread::Feeder => node.step_feeder()?,
+            Thread::Feeder => {
+                let delay = node.step_feeder()?;
+                self.throttle(place, thread, delay);
+            }
             Thread::Watch => {
                 if node.step_watch() {
                     self.wake_thread(place, Thread::Watch);
@@ -88,6 +93,17 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Postpones a thread's next step by the throttle's delay.
+    fn throttle(&mut self, place: usize, thread: Thread, delay: Duration) {
+        if !delay.is_zero() {
+            let machine = &mut self.machines[place];
+            machine.scheduled[thread as usize] = true;
+            let due_us = machine.after_us(self.schedule.now_us(), delay);
+            self.schedule.at(due_us, Task::Turn { member: place, life: machine.life, thread });
+            self.counts.throttle_pauses += 1;
+        }
     }
 
     fn step_raft(&mut self, place: usize) {
@@ -156,7 +172,7 @@ impl World {
                 self.link_entry(place, entry, &applied);
             }
         }
-        result?;
+        self.throttle(place, Thread::Apply, result?);
         self.wake_thread(place, Thread::Watch);
         if is_installing {
             self.crash_in_installation(place);

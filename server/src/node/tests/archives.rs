@@ -8,9 +8,9 @@ use super::group::{Group, MemoryIo};
 use crate::{
     engine::{Batch, Engine, Key},
     node::{
-        ArchiveDuty, Archives, Aside, Heard, Message, Staging, Ticket, Verdict,
+        Archives, Heard, Staging, Ticket, Verdict,
         core::{self, Standing},
-        drive::{Effects, Input},
+        drive::Input,
         log::LogIo,
         message::MessageKind,
         snapshot_message,
@@ -334,43 +334,4 @@ fn learners_do_not_confirm_reads() {
     }
     group.tick(1, 10);
     assert!(group.settle().contains("n4"), "it hears of its leader all the same");
-}
-
-#[test]
-fn only_a_learner_pauses_and_only_if_the_leader_allows_it() {
-    let mut group = with_learner();
-    learner_takes_an_archive(&mut group);
-    let term = group.running(1).driver.standing().term;
-    let mut hears = |to, aside: Option<Aside>| {
-        let heartbeat = Message::new(MessageKind::Heartbeat, MemberId(1), MemberId(to), term);
-        let heartbeat = Message { aside: aside.map(Box::new), ..heartbeat };
-        group.running(to).driver.drive(0, [Input::Message(heartbeat)]).may_rest
-    };
-    let heard = [hears(4, Some(Aside::MayRest)), hears(4, None), hears(3, Some(Aside::MayRest))];
-    assert_eq!(heard, [true, false, false].map(Some));
-}
-
-#[test]
-fn a_leader_allows_pauses_under_load_without_log_pressure() {
-    let mut state = State::open(Engine::memory());
-    state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
-    state.apply(vec![Committed { index: LogIndex(1), term: Term(2), entry: None, membership: false }]).unwrap();
-    let (archives, published) = (Archives::default(), state.published());
-    let meta = archives.open(MemberId(3), CLUSTER, &published, 0).unwrap();
-    let mut outgoing = archives.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
-    assert!(archives.look(&Standing { leading: true, commit: LogIndex(10), ..Standing::default() }, &[], 0).is_empty());
-    assert_eq!(archives.hear(&mut outgoing, ToSender::Staged, 0), Heard::Over(true));
-    let told = |commit| {
-        let standing = Standing { leading: true, commit: LogIndex(commit), ..Standing::default() };
-        assert!(archives.look(&standing, &[], 0).is_empty());
-        let send = [2, 3].map(|to| Message::new(MessageKind::Heartbeat, MemberId(1), MemberId(to), Term(2))).into();
-        let mut effects = Effects { send, ..Effects::default() };
-        let _ = ArchiveDuty::of(&mut effects, &archives, CLUSTER, &published, 0);
-        effects.send.iter().filter(|message| message.aside.is_some()).map(|message| message.to.0).collect::<Vec<_>>()
-    };
-    assert_eq!(told(20), [3]);
-    assert!(told(20).is_empty(), "nobody writes");
-    assert_eq!(told(21), [3]);
-    archives.press(true);
-    assert!(told(22).is_empty(), "the log may be cut behind it");
 }

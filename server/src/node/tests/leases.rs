@@ -125,7 +125,7 @@ impl World {
         }
         let commands: Vec<_> = running
             .keeper
-            .due(standing.term, now_ms)
+            .due(standing.term, &crate::node::Throttle::default(), now_ms)
             .into_iter()
             .flat_map(|command| match command {
                 Kind::LeaseExpire(ends) => {

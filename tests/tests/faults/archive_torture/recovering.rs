@@ -96,7 +96,7 @@ impl World {
                     ToSender::Refused(Refusal::Busy)
                 }
             }
-            Some(session) => match sender.next_chunk(&mut |_| {}) {
+            Some(session) => match sender.next_chunk() {
                 Some(chunk) => ailing.staging.chunk(session, &chunk).map_err(|_| Died)?,
                 None => return Ok(()),
             },

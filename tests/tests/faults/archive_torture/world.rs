@@ -382,7 +382,7 @@ impl World {
                 victim.session = Some(session);
                 Some(answer)
             }
-            Some(session) => match sender.next_chunk(&mut |_| {}) {
+            Some(session) => match sender.next_chunk() {
                 Some(chunk) => Some(victim.staging.chunk(session, &chunk).map_err(|_| Died)?),
                 None => None,
             },
