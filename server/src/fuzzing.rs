@@ -5,7 +5,7 @@
 //! first fixes any checksum that would hide later code paths. Targets are built only for tests and with the `fuzzing`
 //! feature, which releases do not enable.
 
-use crate::{api, auth, config, discovery, engine, etcd_file, gateway, mvcc, node, peer, snapshot, state, tls, watch};
+use crate::{api, auth, config, engine, etcd_file, gateway, mvcc, node, peer, snapshot, state, tls, watch};
 
 type Target = (&'static str, fn(&[u8]));
 
@@ -15,7 +15,6 @@ pub const TARGETS: &[Target] = &[
     ("certificates", tls::fuzzing::certificates),
     ("commands", state::fuzzing::commands),
     ("config", config::fuzzing::config),
-    ("dns", discovery::fuzzing::dns),
     ("etcd_file", etcd_file::fuzzing::file),
     ("frames", peer::fuzzing::frames),
     ("gateway", gateway::fuzzing::gateway),

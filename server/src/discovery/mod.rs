@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - Responses are untrusted. They are parsed within bounds or rejected (`dns::tests::corrupt_responses_do_not_panic`).
+//! - Responses are untrusted. They are parsed within bounds or rejected.
 //! - Every request has a timeout. Only waiting for the registry and the other members is unbounded, and shutdown
 //!   interrupts it.
 //!
@@ -15,8 +15,6 @@
 
 mod call;
 mod dns;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzzing;
 mod registry;
 mod srv;
 

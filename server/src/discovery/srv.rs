@@ -7,7 +7,7 @@ use crate::config::{Config, Endpoint, SrvDomain, Url};
 
 pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let own = addresses(&config.advertise_peer).await?;
-    let resolver = Resolver::of_the_system();
+    let resolver = Resolver::of_the_system()?;
     let suffix = if domain.service.is_empty() { String::new() } else { format!("-{}", domain.service) };
     let (mut members, mut failed) = (BTreeMap::new(), Vec::new());
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
@@ -41,7 +41,7 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
 /// # Errors
 /// Fails if there are no records.
 pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, String> {
-    let resolver = Resolver::of_the_system();
+    let resolver = Resolver::of_the_system()?;
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for (tls, name) in [(true, "etcd-client-ssl"), (false, "etcd-client")] {
