@@ -73,11 +73,11 @@ fn connector(flags: &RegistryTls) -> Result<TlsConnector, String> {
 }
 
 /// Tries each endpoint in turn until a call succeeds.
-pub(super) async fn call<Reply: Message + Default>(
+pub(super) async fn call<Reply: Message + Default + 'static>(
     service: &Service<'_>,
     token: &str,
     path: &str,
-    request: &impl Message,
+    request: &(impl Message + Clone + 'static),
 ) -> Result<Reply, String> {
     let (registry, mut last) = (service.registry, String::new());
     for endpoint in &registry.endpoints {

@@ -74,7 +74,11 @@ struct Door<'a> {
 
 impl Door<'_> {
     /// Retries indefinitely, as etcd does, because members and the registry may start together.
-    async fn insist<Reply: prost::Message + Default>(&self, path: &str, request: &impl prost::Message) -> Reply {
+    async fn insist<Reply: prost::Message + Default + 'static>(
+        &self,
+        path: &str,
+        request: &(impl prost::Message + Clone + 'static),
+    ) -> Reply {
         let mut failures = 0;
         loop {
             match call(&self.service, &self.token, path, request).await {
