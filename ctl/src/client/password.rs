@@ -1,24 +1,27 @@
 //! Prompts for a password without echo.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal};
 
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use crossterm::terminal;
+use rpassword::ConfigBuilder;
 
 /// Reads a password from the terminal without echo, or a line from redirected standard input.
 pub(crate) fn ask(prompt: &str) -> io::Result<String> {
-    let stdin = io::stdin();
+    let mut stdin = io::stdin();
     if !stdin.is_terminal() {
         return line();
     }
     eprint!("{prompt}");
-    io::stderr().flush()?;
-    let before = tcgetattr(&stdin)?;
-    let mut silent = before.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
-    tcsetattr(&stdin, OptionalActions::Flush, &silent)?;
-    let read = line();
-    // Restore echo even if the read failed.
-    tcsetattr(&stdin, OptionalActions::Flush, &before)?;
+    let config = ConfigBuilder::new().output_discard();
+    let read = if std::fs::File::open("/dev/tty").is_ok() {
+        rpassword::read_password_with_config(config.build())
+    } else {
+        // Without a controlling terminal, as under `su -c`, rpassword cannot turn off the echo itself.
+        terminal::enable_raw_mode()?;
+        let read = rpassword::read_password_with_config(config.input_reader(&mut stdin).build());
+        terminal::disable_raw_mode()?;
+        read
+    };
     eprintln!();
     read
 }
