@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::Caller;
 use http::{HeaderMap, HeaderValue};
@@ -95,45 +96,27 @@ impl Metadata {
 }
 
 fn idempotency(binary: Option<&HeaderValue>, text: Option<&HeaderValue>) -> Result<Bytes, Status> {
-    let key = if let Some(value) = binary {
-        Bytes::from(
-            base64(value.as_bytes())
-                .ok_or(Status::new(Code::InvalidArgument, "conclave: conclave-idempotency-key-bin is not base64"))?,
-        )
-    } else if let Some(value) = text {
-        Bytes::copy_from_slice(value.as_bytes())
-    } else {
-        return Ok(Bytes::new());
-    };
+    let key =
+        if let Some(value) = binary {
+            Bytes::from(BASE64.decode(value).map_err(|_| {
+                Status::new(Code::InvalidArgument, "conclave: conclave-idempotency-key-bin is not base64")
+            })?)
+        } else if let Some(value) = text {
+            Bytes::copy_from_slice(value.as_bytes())
+        } else {
+            return Ok(Bytes::new());
+        };
     state::check_idempotency_key(&key)?;
     Ok(key)
 }
 
-/// Decodes standard base64 (RFC 4648) with optional padding, as gRPC requires for binary metadata.
-fn base64(text: &[u8]) -> Option<Vec<u8>> {
-    let unpadded = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
-    if unpadded.len() % 4 == 1 {
-        return None;
-    }
-    let mut decoded = Vec::with_capacity(unpadded.len() * 3 / 4);
-    for group in unpadded.chunks(4) {
-        let mut bits = 0_u32;
-        for &letter in group {
-            let six = match letter {
-                b'A'..=b'Z' => letter - b'A',
-                b'a'..=b'z' => letter - b'a' + 26,
-                b'0'..=b'9' => letter - b'0' + 52,
-                b'+' => 62,
-                b'/' => 63,
-                _ => return None,
-            };
-            bits = bits << 6 | u32::from(six);
-        }
-        let bytes = (bits << (6 * (4 - group.len()))).to_be_bytes();
-        decoded.extend_from_slice(&bytes[1..group.len()]);
-    }
-    Some(decoded)
-}
+/// gRPC's encoding of binary metadata, in which padding is optional.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new()
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+        .with_decode_allow_trailing_bits(true),
+);
 
 /// `grpc-timeout`: up to eight digits and a unit. The error is grpc-go's.
 pub(super) fn timeout(value: &str) -> Result<Duration, String> {
