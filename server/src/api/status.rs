@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 
 use crate::error::{Code, Error};
 
@@ -47,9 +48,9 @@ impl Status {
     pub fn read(headers: &HeaderMap) -> Option<Self> {
         let said = headers.get(GRPC_STATUS)?;
         let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *said)?;
-        let text = percent_decode(headers.get(GRPC_MESSAGE).map_or(b"", HeaderValue::as_bytes));
+        let text = percent_decode(headers.get(GRPC_MESSAGE).map_or(b"", HeaderValue::as_bytes)).decode_utf8_lossy();
         let limit = headers.get(LIMIT).cloned().map(Box::new);
-        (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text) })
+        (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text.into_owned()) })
     }
 
     /// Returns the status for a method that is not implemented.
@@ -89,27 +90,8 @@ fn code_value(code: Code) -> HeaderValue {
 
 /// gRPC over HTTP/2, "Percent-Byte-Encoded": every byte but printable ASCII, and the percent sign itself.
 fn percent_encode(text: &str) -> HeaderValue {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    let mut encoded = Vec::with_capacity(text.len());
-    for &byte in text.as_bytes() {
-        if (b' '..=b'~').contains(&byte) && byte != b'%' {
-            encoded.push(byte);
-        } else {
-            encoded.extend([b'%', HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
-        }
-    }
-    HeaderValue::from_bytes(&encoded).expect("only printable ASCII is left, which is what a header value may hold")
-}
-
-fn percent_decode(mut text: &[u8]) -> String {
-    let mut decoded = Vec::with_capacity(text.len());
-    while let Some((&byte, rest)) = text.split_first() {
-        let hex = rest.first_chunk::<2>().filter(|_| byte == b'%').and_then(|hex| std::str::from_utf8(hex).ok());
-        let escaped = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        decoded.push(escaped.unwrap_or(byte));
-        text = if escaped.is_some() { &rest[2..] } else { rest };
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    HeaderValue::from_str(&Cow::from(utf8_percent_encode(text, ESCAPED))).expect("only printable ASCII is left")
 }
 
 /// The trailers of a call that succeeded.
