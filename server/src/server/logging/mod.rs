@@ -4,11 +4,9 @@ mod journal;
 mod output;
 mod rotate;
 
-use std::{
-    fmt, io,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{fmt, io, time::SystemTime};
 
+use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Map, Value};
 use tracing::{
     Event, Level, Subscriber,
@@ -65,7 +63,7 @@ where
         event.record(&mut fields);
         let line = Line {
             level: level(*metadata.level()),
-            time: rfc3339(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
+            time: rfc3339(SystemTime::now()),
             caller: caller(metadata.file(), metadata.line()),
             fields,
         };
@@ -164,29 +162,9 @@ fn caller(file: Option<&str>, line: Option<u32>) -> String {
     format!("{short}:{}", line.unwrap_or(0))
 }
 
-/// Formats a Unix time as `2026-01-31T12:34:56.123456Z`.
-fn rfc3339(since_epoch: Duration) -> String {
-    let seconds = since_epoch.as_secs();
-    let (year, month, day) = civil(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    let micros = since_epoch.subsec_micros();
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
-}
-
-/// Converts days since 1970-01-01 to a Gregorian date. Uses years that start in March, so that the leap day comes last;
-/// 400 years have 146,097 days.
-fn civil(days: u64) -> (u64, u64, u64) {
-    /// Days from 0000-03-01 to 1970-01-01.
-    const SHIFT: u64 = 719_468;
-    let days = days + SHIFT;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+/// Formats a time as `2026-01-31T12:34:56.123456Z`.
+fn rfc3339(time: SystemTime) -> String {
+    DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
 #[cfg(test)]
@@ -195,14 +173,8 @@ mod tests {
 
     #[test]
     fn timestamps_handle_leap_years() {
-        let day = |days| civil(days);
-        assert_eq!(day(0), (1970, 1, 1));
-        assert_eq!(day(59), (1970, 3, 1));
-        assert_eq!(day(11_016), (2000, 2, 29));
-        assert_eq!(day(11_017), (2000, 3, 1));
-        assert_eq!(day(47_540), (2100, 2, 28));
-        assert_eq!(day(47_541), (2100, 3, 1));
-        assert_eq!(rfc3339(Duration::new(951_827_696, 123_456_000)), "2000-02-29T12:34:56.123456Z");
+        let time = SystemTime::UNIX_EPOCH + std::time::Duration::new(951_827_696, 123_456_000);
+        assert_eq!(rfc3339(time), "2000-02-29T12:34:56.123456Z");
     }
 
     #[test]
