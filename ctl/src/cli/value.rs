@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use conclave_server::config::{DurationError, unsigned_duration};
+
 /// Go's `strconv.ParseInt(text, 0, 64)`: signs, prefixes and underscores between digits.
 pub(crate) fn int64(text: &str) -> Result<i64, String> {
     let complaint = |why: &str| format!("strconv.ParseInt: parsing {}: {why}", crate::print::quote(text.as_bytes()));
@@ -57,40 +59,15 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
 /// Parses a Go duration: decimal numbers with units, or 0. Negative durations become zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let quoted = crate::print::quote(text.as_bytes());
-    let invalid = || format!("time: invalid duration {quoted}");
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if rest == "0" {
-        return Ok(Duration::ZERO);
+    match unsigned_duration(text.strip_prefix(['-', '+']).unwrap_or(text)) {
+        Ok(_) if text.starts_with('-') => Ok(Duration::ZERO),
+        Ok(duration) => Ok(duration),
+        Err(DurationError::Invalid) => Err(format!("time: invalid duration {quoted}")),
+        Err(DurationError::MissingUnit) => Err(format!("time: missing unit in duration {quoted}")),
+        Err(DurationError::UnknownUnit(unit)) => {
+            Err(format!("time: unknown unit {} in duration {quoted}", crate::print::quote(unit.as_bytes())))
+        }
     }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(rest.len());
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        rest = &rest[digits..];
-        let unit = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let scale = match &rest[..unit] {
-            "ns" => 1e-9,
-            "us" | "µs" | "μs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            "" => return Err(format!("time: missing unit in duration {quoted}")),
-            other => {
-                let unit = crate::print::quote(other.as_bytes());
-                return Err(format!("time: unknown unit {unit} in duration {quoted}"));
-            }
-        };
-        rest = &rest[unit..];
-        seconds += number * scale;
-    }
-    if text.starts_with('-') {
-        return Ok(Duration::ZERO);
-    }
-    Duration::try_from_secs_f64(seconds).map_err(|_| invalid())
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ pub use tls::{Allowed, TlsConfig, TlsFlags, TlsVersions};
 pub use tokens::JwtConfig;
 pub use traces::TracesConfig;
 pub use url::{Endpoint, Url};
-pub use value::{boolean, duration};
+pub use value::{DurationError, boolean, duration, unsigned_duration};
 
 use addresses::Addresses;
 use clap::ValueEnum;

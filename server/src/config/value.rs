@@ -44,48 +44,56 @@ pub(super) fn number(text: &str) -> Option<u64> {
     u64::from_str_radix(&plain, radix).ok()
 }
 
-/// `time.ParseDuration`: a sum of decimal numbers, each with a unit. Negative durations are not supported.
-#[must_use]
-pub fn duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
-    if rest.is_empty() {
-        return None;
-    }
-    let mut total: u128 = 0;
-    while !rest.is_empty() {
-        let end = rest.find(|letter: char| letter != '.' && !letter.is_ascii_digit())?;
-        let (number, tail) = rest.split_at(end);
-        let unit_end = tail.find(|letter: char| letter == '.' || letter.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_end);
-        total = total.checked_add(nanoseconds(number, unit)?)?;
-        rest = tail;
-    }
-    // Go's durations are signed 64-bit nanoseconds.
-    let nanoseconds = i64::try_from(total).ok()?;
-    Some(Duration::from_nanos(u64::try_from(nanoseconds).ok()?))
+/// Why a duration was rejected. The cases are those of Go's error messages.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DurationError<'a> {
+    Invalid,
+    MissingUnit,
+    UnknownUnit(&'a str),
 }
 
-fn nanoseconds(number: &str, unit: &str) -> Option<u128> {
-    let unit: u128 = match unit {
-        "ns" => 1,
-        "us" | "µs" | "μs" => 1_000,
-        "ms" => 1_000_000,
-        "s" => 1_000_000_000,
-        "m" => 60_000_000_000,
-        "h" => 3_600_000_000_000,
-        _ => return None,
-    };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
-        return None;
+/// Parses a duration that must not be negative.
+#[must_use]
+pub fn duration(text: &str) -> Option<Duration> {
+    unsigned_duration(text.strip_prefix('+').unwrap_or(text)).ok()
+}
+
+/// `time.ParseDuration` without the sign: a sum of decimal numbers, each with a unit.
+pub fn unsigned_duration(mut text: &str) -> Result<Duration, DurationError<'_>> {
+    if text == "0" {
+        return Ok(Duration::ZERO);
     }
+    let is_numeric = |letter: char| letter == '.' || letter.is_ascii_digit();
+    // Go's durations are signed 64-bit nanoseconds.
+    let mut total: i64 = 0;
+    loop {
+        let (number, tail) = text.split_at(text.find(|letter| !is_numeric(letter)).unwrap_or(text.len()));
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let unit = match unit {
+            _ if number.parse::<f64>().is_err() => return Err(DurationError::Invalid),
+            "ns" => 1,
+            "us" | "µs" | "μs" => 1_000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
+            "" => return Err(DurationError::MissingUnit),
+            unknown => return Err(DurationError::UnknownUnit(unknown)),
+        };
+        total = nanoseconds(number, unit).and_then(|part| total.checked_add(part)).ok_or(DurationError::Invalid)?;
+        if tail.is_empty() {
+            return Ok(Duration::from_nanos(total.unsigned_abs()));
+        }
+        text = tail;
+    }
+}
+
+fn nanoseconds(number: &str, unit: u128) -> Option<i64> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole: u128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     // Further digits are below one nanosecond, even for hours.
     let fraction = &fraction[..fraction.len().min(15)];
     let parts: u128 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
     let scale = 10_u128.pow(u32::try_from(fraction.len()).expect("at most 15"));
-    whole.checked_mul(unit)?.checked_add(parts * unit / scale)
+    whole.checked_mul(unit)?.checked_add(parts * unit / scale)?.try_into().ok()
 }
