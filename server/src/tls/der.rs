@@ -1,7 +1,5 @@
 //! The little DER and PEM that loading keys and rewriting certificates need.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BITS: u8 = 0x03;
 pub(crate) const BYTES: u8 = 0x04;
@@ -12,17 +10,11 @@ pub(crate) const FIELD_1: u8 = 0xa1;
 
 /// Returns the full label and content of the first PEM block whose label ends in `label`.
 pub(crate) fn pem(file: &str, label: &str) -> Option<(String, Vec<u8>)> {
-    let mut rest = file;
-    loop {
-        let (_, after) = rest.split_once("-----BEGIN ")?;
-        let (name, after) = after.split_once("-----")?;
-        let (body, after) = after.split_once("-----END ")?;
-        if name.ends_with(label) {
-            let text: String = body.split_whitespace().collect();
-            return Some((name.to_owned(), STANDARD.decode(text).ok()?));
-        }
-        rest = after;
-    }
+    // The parser would mistake the text before a blank line for headers.
+    let text = file.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>().join("\n");
+    let mut blocks = text.match_indices("-----BEGIN ").filter_map(|(at, _)| pem::parse(&text[at..]).ok());
+    let block = blocks.find(|block| block.tag().ends_with(label))?;
+    Some((block.tag().to_owned(), block.into_contents()))
 }
 
 /// Takes the next value off `rest`, if it is of this type.
