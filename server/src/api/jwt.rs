@@ -3,6 +3,9 @@
 //!
 //! The signing method is fixed at start-up, and a token's header must match it. This rules out `none` and the use of a
 //! public key as an HMAC secret. Tokens are stateless, so any member with the [`keys`] can verify them.
+//!
+//! The `jsonwebtoken` crate cannot replace this module. Its fixed list of algorithms lacks ES512, which etcd supports,
+//! and a custom crypto provider cannot add one. All cryptography here comes from `ring` and `p521`.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;

@@ -1,4 +1,6 @@
 //! Readiness notification for systemd units of `Type=notify`, such as etcd's.
+//!
+//! The `sd-notify` crate cannot replace this module: it does not support abstract socket names (`@name`), as etcd does.
 
 use std::{env, io, os::unix::net::UnixDatagram};
 
