@@ -5,12 +5,11 @@
 
 use std::{
     io,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
+
+use tokio::sync::Semaphore;
 
 use super::{
     archives::{ArchiveDoor, Outgoing},
@@ -48,23 +47,27 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
         }
     })?;
     let Some(mut incoming) = transport.accepted_pipes() else { return Ok(()) };
-    let (door, running) = (Arc::downgrade(door), Arc::new(AtomicUsize::new(0)));
+    let (door, slots) = (Arc::downgrade(door), Arc::new(Semaphore::new(MAX_INCOMING)));
     spawn("archives-in", move || {
         while let Some(pipe) = incoming.blocking_recv() {
+            let Some(door) = door.upgrade() else { continue };
             // Drop excess connections; the sender retries.
-            let Some(door) = door.upgrade().filter(|_| running.load(Relaxed) < MAX_INCOMING) else { continue };
-            running.fetch_add(1, Relaxed);
-            let running = Arc::clone(&running);
-            let carried = spawn_behind("archive-in", move || {
-                carry_in(&door, pipe);
-                running.fetch_sub(1, Relaxed);
-            });
-            if let Err(error) = carried {
-                tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
+            let Some(job) = with_slot(&slots, move || carry_in(&door, pipe)) else { continue };
+            if let Err(error) = spawn_behind("archive-in", job) {
+                tracing::error!(target: "conclave", %error, "no thread to receive an archive");
             }
         }
     })?;
     Ok(())
+}
+
+/// Makes `job` hold a slot until it ends or is dropped. Returns `None` if no slot is free.
+fn with_slot<F: FnOnce()>(slots: &Arc<Semaphore>, job: F) -> Option<impl FnOnce() + use<F>> {
+    let slot = Arc::clone(slots).try_acquire_owned().ok()?;
+    Some(move || {
+        job();
+        drop(slot);
+    })
 }
 
 fn carry_out(door: &ArchiveDoor, mut outgoing: Outgoing, transport: &Transport) {
@@ -81,5 +84,21 @@ fn carry_out(door: &ArchiveDoor, mut outgoing: Outgoing, transport: &Transport) 
 fn carry_in(door: &ArchiveDoor, mut pipe: Taking) {
     if let Err(failed) = door.take(&mut pipe) {
         stop_process(failed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_cannot_start_frees_its_slot() {
+        let slots = Arc::new(Semaphore::new(1));
+        let job = with_slot(&slots, || {}).expect("a free slot");
+        assert!(with_slot(&slots, || {}).is_none());
+        let spawned = std::thread::Builder::new().stack_size(usize::MAX / 4).spawn(job);
+        assert!(spawned.is_err(), "the stack exceeds the address space");
+        with_slot(&slots, || assert_eq!(slots.available_permits(), 0)).expect("the slot is free again")();
+        assert_eq!(slots.available_permits(), 1);
     }
 }
