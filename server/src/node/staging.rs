@@ -56,9 +56,12 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
     move |source| StagingFailed { action, file, source }
 }
 
-/// Identifies one transfer attempt. Its chunks are rejected once a later attempt has begun.
+/// Identifies one transfer attempt. Its chunks are rejected once a later attempt has been accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session(u64);
+
+/// The session of a rejected attempt. Accepted ones count from 1.
+const REJECTED: Session = Session(0);
 
 /// The staging area for one incoming snapshot.
 pub struct Staging<I: LogIo> {
@@ -178,7 +181,7 @@ impl<I: LogIo> Staging<I> {
 
     /// Rejects a snapshot without examining it.
     pub fn refuse(&self, why: Refusal) -> (Session, ToSender) {
-        (Session(self.session), ToSender::Refused(why))
+        (REJECTED, ToSender::Refused(why))
     }
 
     /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
@@ -194,28 +197,30 @@ impl<I: LogIo> Staging<I> {
         term: Term,
         applied: LogIndex,
     ) -> Result<(Session, ToSender), StagingFailed> {
-        self.session += 1;
-        let session = Session(self.session);
-        let answer = |answer| Ok((session, answer));
         if meta.cluster != self.cluster || meta.index <= applied {
-            return answer(ToSender::Refused(Refusal::Unwanted));
+            return Ok(self.refuse(Refusal::Unwanted));
         }
-        match &mut self.slot {
-            Slot::Staged { claim: Claim::Held, .. } => return answer(ToSender::Refused(Refusal::Busy)),
+        let response = match &mut self.slot {
+            Slot::Staged { claim: Claim::Held, .. } => return Ok(self.refuse(Refusal::Busy)),
             Slot::Staged { meta: staged, claim, .. } if staged == meta => {
                 *claim = Claim::Held;
-                return answer(ToSender::Staged);
+                ToSender::Staged
             }
-            // The latest leader wins, since an older one may have died mid-transfer.
-            Slot::Partial { term: older, .. } if term < *older => return answer(ToSender::Refused(Refusal::Busy)),
-            Slot::Partial { receiver, term: older, .. } if receiver.meta() == meta => {
-                *older = term;
-                return answer(ToSender::Have(receiver.have()));
+            // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
+            // snapshots never falls.
+            Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
+                return Ok(self.refuse(Refusal::Busy));
             }
-            Slot::Empty | Slot::Left(_) | Slot::Partial { .. } | Slot::Staged { .. } => {}
-        }
-        let have = self.take_up(meta, term)?;
-        answer(ToSender::Have(have))
+            Slot::Partial { receiver, term: current, .. } if receiver.meta() == meta => {
+                *current = term;
+                ToSender::Have(receiver.have())
+            }
+            Slot::Empty | Slot::Left(_) | Slot::Partial { .. } | Slot::Staged { .. } => {
+                ToSender::Have(self.take_up(meta, term)?)
+            }
+        };
+        self.session += 1;
+        Ok((Session(self.session), response))
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.

@@ -112,6 +112,23 @@ fn the_sender_with_the_newer_term_wins() {
 }
 
 #[test]
+fn a_stale_begin_does_not_interrupt_a_transfer() {
+    let (mut staging, mut current) = (Staging::open(MemoryIo::default(), CLUSTER).unwrap(), archive(10));
+    let (session, _) = staging.begin(current.meta(), Term(5), LogIndex(4)).unwrap();
+    let stale = [(11, 4, Refusal::Busy), (9, 5, Refusal::Busy), (4, 6, Refusal::Unwanted)];
+    for chunk in chunks(&mut current) {
+        for (index, term, reason) in stale {
+            let meta = ArchiveMeta { index: LogIndex(index), ..current.meta().clone() };
+            let (rejected, response) = staging.begin(&meta, Term(term), LogIndex(4)).unwrap();
+            assert_eq!(response, ToSender::Refused(reason));
+            assert_eq!(staging.chunk(rejected, &chunk).unwrap(), ToSender::Refused(Refusal::Busy));
+        }
+        staging.chunk(session, &chunk).unwrap();
+    }
+    assert_eq!(staging.staged(), Some(current.meta()));
+}
+
+#[test]
 fn unneeded_or_invalid_snapshots_are_rejected() {
     let io = MemoryIo::default();
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
