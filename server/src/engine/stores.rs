@@ -28,6 +28,8 @@ const NEXT: &str = "next";
 
 /// Target table size, matching RocksDB's tables in the last level.
 const TABLE_BYTES: u64 = 64 << 20;
+/// Bytes between syncs of a table, which bounds how long one delays a sync of the Raft log.
+const SYNC_BYTES: u64 = 8 << 20;
 
 pub(super) struct Stores {
     pub(super) path: PathBuf,
@@ -184,7 +186,7 @@ impl Tables {
             table.put(key, value).unwrap_or_else(|error| failed("write a table", &error));
             table.file_size()
         });
-        if size - open.synced >= tuning::WRITTEN_BACK_BYTES {
+        if size - open.synced >= SYNC_BYTES {
             on(&self.folder, open.file.sync_data()).unwrap_or_else(|error| error.stop());
             open.synced = size;
         }
@@ -196,9 +198,7 @@ impl Tables {
 
     fn begin(&mut self, family: Family) -> Open {
         let path = self.folder.join(format!("{}.sst", self.written.len()));
-        let mut options = tuning::family(family, &self.options, &self.cache, &Arc::default());
-        // With RocksDB's default 1 MiB buffer, each sync would write either a full mebibyte or nothing.
-        options.set_writable_file_max_buffer_size(tuning::WRITTEN_BACK_BYTES / 2);
+        let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
         let table = Table::new(options, |options| {
             let table = SstFileWriter::create(options);
             table.open(&path).unwrap_or_else(|error| failed("create a table", &error));

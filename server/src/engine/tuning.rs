@@ -32,7 +32,7 @@ const HANDED_OUT_US: i64 = 2_000;
 const MEMTABLE_BLOCK: usize = 64 << 10;
 
 /// Files are written back after this many bytes, so that a Raft log sync waits for one chunk instead of a whole file.
-pub(super) const WRITTEN_BACK_BYTES: u64 = 256 << 10;
+const WRITTEN_BACK_BYTES: u64 = 256 << 10;
 
 /// Indexes and filters are split into partitions of this size. A whole filter grows with the keys of its table, and a block that
 /// is larger than a shard of the cache is read from the file again for every lookup.

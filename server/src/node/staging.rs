@@ -9,7 +9,7 @@
 //! is *rewritten* before use, because a failed sync leaves pages readable and clean (`docs/decisions/storage.md`). Like
 //! data below the log's sync watermark, `staged` is trusted to be durable, but each block is verified when read.
 //!
-//! The receiver syncs after each chunk, so that no long sync stalls other writers on the disk. Synced or read data is
+//! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
 //!
 //! # Invariants
@@ -32,6 +32,8 @@ use crate::{
 const PARTIAL: &str = "partial";
 const STAGED: &str = "staged";
 
+/// Chunks between syncs: 8 MiB at the default chunk size.
+const SYNC_CHUNKS: u64 = 32;
 /// Bytes read at a time when verifying a file.
 const READ_BYTES: u64 = 1 << 20;
 /// The largest page size of the page cache, which evicts only whole pages.
@@ -248,8 +250,7 @@ impl<I: LogIo> Staging<I> {
     /// Rewrites the file's leading chunks that belong to this snapshot, and returns a receiver positioned after them.
     fn what_is_left(&self, file: &I::File, meta: &ArchiveMeta) -> Result<Receiver, StagingFailed> {
         let length = self.io.len(file).map_err(failed("measure", PARTIAL))?;
-        // Always refetch the last chunk. It may be the snapshot's final one, which only the sender knows.
-        let mut whole = (length / self.chunk_bytes).saturating_sub(1);
+        let mut whole = length / self.chunk_bytes;
         let chunk = |number: u64| -> Result<Chunk, StagingFailed> {
             let bytes = self.read(file, PARTIAL, number * self.chunk_bytes, self.chunk_bytes)?;
             Ok(Chunk { number, bytes: bytes.into(), last: false })
@@ -261,15 +262,17 @@ impl<I: LogIo> Staging<I> {
                 break;
             }
         }
+        // Refetch the last accepted chunk. It ends inside a block that is not verified yet, or it is the snapshot's
+        // final one, which only the sender knows.
         let mut receiver = self.receiver(meta);
-        for number in 0..whole {
+        for number in 0..whole.saturating_sub(1) {
             let chunk = chunk(number)?;
             if receiver.chunk(&chunk).is_err() {
                 return Ok(self.receiver(meta));
             }
             let at = number * self.chunk_bytes;
             self.io.write_at(file, at, &chunk.bytes).map_err(failed("write", PARTIAL))?;
-            self.io.sync_data(file).map_err(failed("sync", PARTIAL))?;
+            Self::sync_if_due(&self.io, file, &chunk, self.chunk_bytes)?;
         }
         Ok(receiver)
     }
@@ -298,8 +301,7 @@ impl<I: LogIo> Staging<I> {
             }
             written => written.map_err(failed("write", PARTIAL))?,
         }
-        self.io.sync_data(file).map_err(failed("sync", PARTIAL))?;
-        self.io.uncache(file, offset..offset + chunk.bytes.len() as u64);
+        Self::sync_if_due(&self.io, file, chunk, self.chunk_bytes)?;
         if !last {
             return Ok(ToSender::Have(receiver.have()));
         }
@@ -310,6 +312,16 @@ impl<I: LogIo> Staging<I> {
         };
         self.slot = Slot::Staged { file, meta: receiver.meta().clone(), claim: Claim::Held };
         Ok(ToSender::Staged)
+    }
+
+    /// Syncs and evicts the file after every [`SYNC_CHUNKS`] chunks, and after the last one.
+    fn sync_if_due(io: &I, file: &I::File, chunk: &Chunk, chunk_bytes: u64) -> Result<(), StagingFailed> {
+        let written = chunk.number + 1;
+        if chunk.last || written.is_multiple_of(SYNC_CHUNKS) {
+            io.sync_data(file).map_err(failed("sync", PARTIAL))?;
+            io.uncache(file, written.saturating_sub(SYNC_CHUNKS) * chunk_bytes..written * chunk_bytes);
+        }
+        Ok(())
     }
 
     fn give_up(&mut self, why: &dyn std::fmt::Display, refusal: Refusal) -> Result<ToSender, StagingFailed> {
