@@ -318,7 +318,7 @@ impl<Io: LogIo> Driver<Io> {
         let DriverConfig { member, boot, proposal_timeout_ms: timeout_ms, election_ms, heartbeat_ms, .. } = config;
         Ok(Self {
             core,
-            reads: Reads::new(member, boot, timeout_ms),
+            reads: Reads::new(member, boot, timeout_ms, fresh_ms(election_ms)),
             proposals: Proposals::new(member, boot, start.life, timeout_ms),
             asks: Asks::new(timeout_ms, fresh_ms(election_ms)),
             links: Links::new(election_ms, heartbeat_ms),

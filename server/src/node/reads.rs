@@ -1,10 +1,13 @@
 //! Batches reads into ReadIndex rounds (Raft thesis 6.4), which share one confirmation of leadership.
 //!
-//! At most one round is in flight. A read that arrives meanwhile waits for the next, since an earlier round could miss
-//! writes acknowledged before the read.
+//! A read that arrives during a round waits for the next, since the earlier one could miss writes acknowledged before
+//! the read.
 //!
 //! Raft silently drops a request if no leader is known or the leader has not committed in its term, so an unanswered
-//! round is retried. It gets a new context, because a response to the old one may predate reads that have joined since.
+//! round is followed by another with a new context. A late response still confirms the reads that arrived before its
+//! round began. Otherwise no read would complete on a link that is slower than the retry interval.
+//!
+//! Lease queries need a *recent* confirmation, or a deposed leader could renew a lease. They ignore an old response.
 
 use std::collections::VecDeque;
 
@@ -23,13 +26,14 @@ const RETRY_MS: u64 = 500;
 #[derive(Debug)]
 struct Group {
     since_ms: u64,
+    /// The first round that began after these reads arrived. It and all later rounds can confirm them.
+    first_round: u64,
     tickets: Vec<Ticket>,
 }
 
 #[derive(Debug)]
 struct Round {
     sequence: u64,
-    groups: VecDeque<Group>,
     began_ms: u64,
 }
 
@@ -40,16 +44,20 @@ pub(super) struct Reads {
     member: MemberId,
     boot: u64,
     timeout_ms: u64,
+    /// Maximum age of a round that confirms lease queries.
+    fresh_ms: u64,
     last_sequence: u64,
     /// Oldest first.
     waiting: VecDeque<Group>,
-    round: Option<Round>,
+    /// Unanswered rounds, oldest first. They are [`RETRY_MS`] apart and expire like reads.
+    rounds: VecDeque<Round>,
     len: usize,
 }
 
 impl Reads {
-    pub(super) fn new(member: MemberId, boot: u64, timeout_ms: u64) -> Self {
-        Self { member, boot, timeout_ms, last_sequence: 0, waiting: VecDeque::new(), round: None, len: 0 }
+    pub(super) fn new(member: MemberId, boot: u64, timeout_ms: u64, fresh_ms: u64) -> Self {
+        let (waiting, rounds, fresh_ms) = (VecDeque::new(), VecDeque::new(), fresh_ms.max(RETRY_MS));
+        Self { member, boot, timeout_ms, last_sequence: 0, fresh_ms, waiting, rounds, len: 0 }
     }
 
     pub(super) fn add(&mut self, now_ms: u64, tickets: Vec<Ticket>) {
@@ -57,9 +65,12 @@ impl Reads {
             return;
         }
         self.len += tickets.len();
+        let first_round = self.last_sequence + 1;
         match self.waiting.back_mut() {
-            Some(group) if group.since_ms == now_ms => group.tickets.extend(tickets),
-            _ => self.waiting.push_back(Group { since_ms: now_ms, tickets }),
+            Some(group) if (group.since_ms, group.first_round) == (now_ms, first_round) => {
+                group.tickets.extend(tickets)
+            }
+            _ => self.waiting.push_back(Group { since_ms: now_ms, first_round, tickets }),
         }
     }
 
@@ -68,18 +79,14 @@ impl Reads {
         self.len
     }
 
-    /// Returns the context for a new round, if one should start now. `again` restarts the current round because it may
+    /// Returns the context for a new round, if one should start now. `again` abandons all rounds because they may
     /// have been dropped (a new leader, or its first commit).
     pub(super) fn begin(&mut self, now_ms: u64, again: bool, lapsed: &mut Vec<Ticket>) -> Option<Vec<u8>> {
-        if let Some(round) = &mut self.round {
-            if !again && now_ms < round.began_ms + RETRY_MS {
-                return None;
-            }
-            round.groups.append(&mut self.waiting);
-            std::mem::swap(&mut round.groups, &mut self.waiting);
-            self.round = None;
-            self.last_sequence -= u64::from(mutants::is(Mutant::RoundNamedAgain));
+        if !again && self.rounds.back().is_some_and(|round| now_ms < round.began_ms + RETRY_MS) {
+            return None;
         }
+        self.last_sequence -= u64::from(!self.rounds.is_empty() && mutants::is(Mutant::RoundNamedAgain));
+        self.rounds.retain(|round| !again && now_ms < round.began_ms + self.timeout_ms);
         while let Some(group) = self.waiting.front_mut()
             && now_ms >= group.since_ms + self.timeout_ms
         {
@@ -92,19 +99,32 @@ impl Reads {
         }
         self.last_sequence += 1;
         let sequence = self.last_sequence;
-        self.round = Some(Round { sequence, groups: std::mem::take(&mut self.waiting), began_ms: now_ms });
+        self.rounds.push_back(Round { sequence, began_ms: now_ms });
         Some(self.context(sequence))
     }
 
     /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
-    /// for an older round.
-    pub(super) fn confirmed(&mut self, context: &Bytes, index: LogIndex) -> Option<(LogIndex, Vec<Ticket>)> {
-        let round = self.round.take_if(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
-        let mut groups = round.groups.into_iter().map(|group| group.tickets);
-        let mut tickets = groups.next().unwrap_or_default();
-        groups.for_each(|more| tickets.extend(more));
+    /// if it confirms none.
+    pub(super) fn confirmed(
+        &mut self,
+        now_ms: u64,
+        context: &Bytes,
+        index: LogIndex,
+    ) -> Option<(LogIndex, Vec<Ticket>)> {
+        let at = self.rounds.iter().position(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
+        let round = self.rounds.drain(..=at).next_back()?;
+        let (is_fresh, mut tickets) = (now_ms < round.began_ms + self.fresh_ms, Vec::new());
+        for group in self.waiting.iter_mut().take_while(|group| group.first_round <= round.sequence) {
+            if is_fresh && tickets.is_empty() {
+                // The common case needs no allocation.
+                tickets = std::mem::take(&mut group.tickets);
+            } else {
+                tickets.extend(group.tickets.extract_if(.., |ticket| is_fresh || !ticket.is_of_desk()));
+            }
+        }
+        self.waiting.retain(|group| !group.tickets.is_empty());
         self.len -= tickets.len();
-        Some((index, tickets))
+        (!tickets.is_empty()).then_some((index, tickets))
     }
 
     fn context(&self, sequence: u64) -> Vec<u8> {

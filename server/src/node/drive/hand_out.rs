@@ -56,12 +56,19 @@ impl<Io: LogIo> Driver<Io> {
         let later = self.ballot.keep_back(taken.number, taken.hard_state.as_ref(), self.durable, &mut taken.send);
         effects.send.append(&mut taken.send);
         for (context, index) in taken.reads {
-            if let Some((index, mut tickets)) = self.reads.confirmed(&context, index) {
+            if let Some((index, mut tickets)) = self.reads.confirmed(now_ms, &context, index) {
                 let standing = self.core.standing();
                 if standing.leading {
                     self.rescues.confirmed(standing.term, &mut tickets);
                 }
-                effects.reads = Some(ConfirmedReads { index, tickets });
+                // Several rounds can end in one step. Waiting for the highest index is safe for all of them.
+                match &mut effects.reads {
+                    Some(reads) => {
+                        reads.index = reads.index.max(index);
+                        reads.tickets.append(&mut tickets);
+                    }
+                    None => effects.reads = Some(ConfirmedReads { index, tickets }),
+                }
             }
         }
         if let Some(archive) = &taken.archive {

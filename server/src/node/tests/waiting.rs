@@ -78,13 +78,13 @@ fn replay_does_not_revive_tokens_from_an_earlier_boot() {
 
 #[test]
 fn an_unconfirmed_read_times_out() {
-    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
+    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000, 500), Vec::new());
     reads.add(0, vec![Ticket(1)]);
     reads.add(1, vec![Ticket(2)]);
     assert!(reads.begin(1, false, &mut lapsed).is_some() && lapsed.is_empty());
     let context = reads.begin(7_000, false, &mut lapsed).unwrap().into();
     assert_eq!((lapsed, reads.len()), (vec![Ticket(1)], 1));
-    assert_eq!(reads.confirmed(&context, LogIndex(3)), Some((LogIndex(3), vec![Ticket(2)])));
+    assert_eq!(reads.confirmed(7_000, &context, LogIndex(3)), Some((LogIndex(3), vec![Ticket(2)])));
 }
 
 #[test]
@@ -143,11 +143,40 @@ fn offering_a_batch_wakes_the_consumer() {
 /// The response may predate a read that was added later.
 #[test]
 fn a_late_response_confirms_no_later_round() {
-    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000), Vec::new());
+    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000, 500), Vec::new());
     reads.add(0, vec![Ticket(1)]);
     let first = Bytes::from(reads.begin(0, false, &mut lapsed).unwrap());
     reads.add(400, vec![Ticket(2)]);
     let second = Bytes::from(reads.begin(500, false, &mut lapsed).unwrap());
-    assert_eq!(reads.confirmed(&first, LogIndex(3)), None);
-    assert_eq!(reads.confirmed(&second, LogIndex(4)), Some((LogIndex(4), vec![Ticket(1), Ticket(2)])));
+    assert_eq!(reads.confirmed(600, &first, LogIndex(3)), Some((LogIndex(3), vec![Ticket(1)])));
+    assert_eq!(reads.confirmed(600, &second, LogIndex(4)), Some((LogIndex(4), vec![Ticket(2)])));
+}
+
+#[test]
+fn reads_complete_on_a_link_slower_than_the_retry_interval() {
+    let (mut reads, mut lapsed) = (Reads::new(MemberId(1), 1, 7_000, 500), Vec::new());
+    let (mut link, mut served) = (Vec::new(), 0);
+    for now_ms in (0..30_000).step_by(100) {
+        if now_ms < 20_000 {
+            reads.add(now_ms, vec![Ticket(now_ms)]);
+        }
+        link.extend(reads.begin(now_ms, false, &mut lapsed).map(|context| (now_ms, context)));
+        for (sent_ms, context) in link.extract_if(.., |(sent_ms, _)| *sent_ms + 1_700 <= now_ms) {
+            let (_, tickets) = reads.confirmed(now_ms, &context.into(), LogIndex(1)).unwrap_or_default();
+            assert!(tickets.iter().all(|arrived| arrived.0 <= sent_ms));
+            served += tickets.len();
+        }
+    }
+    assert_eq!((served, lapsed.len(), reads.len()), (200, 0, 0));
+}
+
+#[test]
+fn lease_queries_need_a_recent_round_of_the_current_leader() {
+    let (mut reads, lease, index) = (Reads::new(MemberId(1), 1, 7_000, 500), Ticket::of_desk(1), LogIndex(3));
+    reads.add(0, vec![lease, Ticket(1)]);
+    let late = reads.begin(0, false, &mut Vec::new()).unwrap().into();
+    assert_eq!(reads.confirmed(500, &late, index), Some((index, vec![Ticket(1)])));
+    let [abandoned, current] = [false, true].map(|again| reads.begin(500, again, &mut Vec::new()).unwrap().into());
+    assert_eq!(reads.confirmed(501, &abandoned, index), None);
+    assert_eq!(reads.confirmed(501, &current, index), Some((index, vec![lease])));
 }
