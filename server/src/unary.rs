@@ -57,7 +57,7 @@ pub async fn call<Reply: Message + Default + 'static, S: AsyncRead + AsyncWrite 
         request.metadata_mut().insert("token", token.parse().map_err(|error| format!("invalid token: {error}"))?);
     }
     let stream = timeout(patience, connecting).await;
-    let stream = stream.map_err(|_| "connecting takes too long".to_owned())?.map_err(|error| error.to_string())?;
+    let stream = stream.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
     let (sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let connection = tokio::spawn(connection);

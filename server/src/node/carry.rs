@@ -54,7 +54,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
             // Drop excess connections; the sender retries.
             let Some(job) = with_slot(&slots, move || carry_in(&door, pipe)) else { continue };
             if let Err(error) = spawn_behind("archive-in", job) {
-                tracing::error!(target: "conclave", %error, "no thread to receive an archive");
+                tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
             }
         }
     })?;
