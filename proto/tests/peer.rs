@@ -22,6 +22,7 @@ fn hello() -> Hello {
         last_index: 300,
         peer_urls: Vec::new(),
         join: None,
+        bootstrap: None,
     }
 }
 
@@ -36,6 +37,7 @@ fn reply() -> HelloReply {
         refusal: Refusal::Incarnation.into(),
         known_incarnation: 0x5152_5354_5556_5758,
         join: None,
+        bootstrap: None,
     }
 }
 

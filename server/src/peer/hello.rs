@@ -151,6 +151,7 @@ pub(super) fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, pee
         last_index: last.0,
         peer_urls,
         join: None,
+        bootstrap: None,
     }
 }
 
@@ -193,6 +194,7 @@ pub(super) fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known:
         refusal: refusal.into(),
         known_incarnation: known.unwrap_or(0),
         join: None,
+        bootstrap: None,
     }
 }
 

@@ -100,7 +100,7 @@ pub(super) fn answer_in(answer: pb::JoinAnswer) -> JoinAnswer {
         State::Unavailable => JoinAnswer::Unavailable,
         State::Taken => JoinAnswer::Taken(member),
         State::Unknown => JoinAnswer::Unknown(addresses(answer.members)),
-        State::Expected => JoinAnswer::Expected {
+        State::Expected | State::Initial => JoinAnswer::Expected {
             member,
             let_in: LetIn { founders: addresses(answer.founders), members: addresses(answer.members) },
         },
