@@ -187,6 +187,10 @@ impl Server {
             None => basic_flags(&data_dir, client, peer),
             Some(role) => role.flags(&data_dir, client, peer),
         });
+        // A server outside any cluster has no former peers to wait for.
+        if kind == Kind::Conclave && options.cluster.is_none() && options.program.is_none() {
+            command.arg("--bootstrap-delay=0s");
+        }
         command.args(&options.flags);
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
             command.env_remove(name);

@@ -80,6 +80,21 @@ fn an_emptied_member_with_its_original_flags_is_rejected() {
 }
 
 #[test]
+fn a_majority_starts_the_cluster_and_late_members_join_once() {
+    for members in [3, 5] {
+        let all = with_faults(members, |quiet| Options {
+            late_members: true,
+            wipes: true,
+            crashes: true,
+            partitions: true,
+            calm_ms: 1_500,
+            ..quiet
+        });
+        assert!(all.late_starts > 0 && all.emptied_refused > 0);
+    }
+}
+
+#[test]
 fn one_full_disk_does_not_stop_writes() {
     let all = with_faults(3, |quiet| Options { full_disks: true, ..quiet });
     assert!(all.full_disk_exits > 0 && all.writes_beside_full_disk > 100);

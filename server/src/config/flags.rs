@@ -342,7 +342,9 @@ flags! {
         "watch-outbox-bytes" Number, "1048576", Works,
             "Events buffered for one watch stream. Beyond this, its watchers catch up from the store.";
         "bootstrap" Bool, "false", Works,
-            "Create the cluster in --initial-cluster. Reject a data directory that belongs to a different member.";
+            "Create the cluster in --initial-cluster once all its members run. Reject another member's data directory.";
+        "bootstrap-delay" Duration, "1.5s", Works,
+            "How long a new cluster of one listens for members that it had before losing its data. 0 is safe if it never grows.";
         "join" Text, "", Works, "Peer URLs of a cluster to join if the data directory is empty.";
         "resume" Bool, "false", Works, "Start only if the data directory already holds a member.";
         "expect-cluster-id" Text, "", Works, "Cluster ID that --resume requires, in hexadecimal.";

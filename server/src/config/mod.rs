@@ -117,6 +117,7 @@ pub struct Config {
     /// How long what is sent to another member may go without a sign that it arrived.
     pub raft_write_timeout: Duration,
     pub termination_log: PathBuf,
+    pub bootstrap_delay: Duration,
     pub heartbeat: Duration,
     pub election_timeout: Duration,
     /// The first election comes nearly a timeout sooner.
@@ -327,6 +328,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         discovery: discovery::check(&values)?,
         health_checks: health_checks::check(&values)?,
         mode,
+        bootstrap_delay: values.duration("bootstrap-delay"),
         raft_read_timeout: values.duration("raft-read-timeout").max(MIN_RAFT_TIMEOUT),
         raft_write_timeout: values.duration("raft-write-timeout").max(MIN_RAFT_TIMEOUT),
         termination_log: PathBuf::from(values.text("termination-log")),

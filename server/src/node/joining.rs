@@ -61,6 +61,15 @@ pub struct LetIn {
     pub members: Vec<Founder>,
 }
 
+impl LetIn {
+    /// Returns whether `member` is one of several initial members. It claims nothing through the log: the others record
+    /// its incarnation in the handshake.
+    #[must_use]
+    pub fn is_initial(&self, member: MemberId) -> bool {
+        self.founders.len() > 1 && self.founders.iter().any(|(id, _)| *id == member)
+    }
+}
+
 impl Handle {
     /// Handles a join request. The response is linearizable, except that a completed claim is permanent and is
     /// confirmed from local state.
@@ -134,6 +143,11 @@ impl JoinAsk {
                 command: Kind::MemberJoin(MemberJoin { id: id.0, incarnation, voter: !member.learner }),
                 let_in: Claims { member: id, let_in },
             },
+            (claim, Joined::Founder)
+                if !member.has_started() && let_in.is_initial(id) && claim.is_none_or(|(claimed, _)| claimed == id) =>
+            {
+                Judged::Told(JoinAnswer::Expected { member: id, let_in })
+            }
             _ => Judged::Told(JoinAnswer::Taken(id)),
         }
     }

@@ -176,6 +176,7 @@ pub use self::{
     archives::{ArchiveDoor, Archives, Heard, Incoming, Outgoing, snapshot_message},
     asks::fresh_ms,
     backup::{Backup, BackupFormat},
+    bootstrap::StartRole,
     catch_up::Verdict,
     chores::Chores,
     compactor::AutoCompaction,

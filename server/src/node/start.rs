@@ -89,6 +89,8 @@ pub struct NodeConfig {
     pub token: String,
     /// The membership received when joining. See [`Opening::let_in`].
     pub let_in: Option<LetIn>,
+    /// How long the only initial member listens for former peers before its first start.
+    pub bootstrap_delay: Duration,
     pub host: Host,
     pub engine: EngineOptions,
     pub log_segment_bytes: u64,
@@ -136,6 +138,7 @@ impl NodeConfig {
             initial: Ok(vec![this]),
             token: "etcd-cluster".to_owned(),
             let_in: None,
+            bootstrap_delay: super::bootstrap::BOOTSTRAP_DELAY,
             host: Host::default(),
             engine,
             log_segment_bytes: LogOptions::SEGMENT_BYTES,
@@ -318,7 +321,10 @@ impl<V: Volume> Prepared<V> {
     /// the same ID may have voted or acknowledged entries.
     #[must_use]
     pub fn must_greet(&self) -> bool {
-        !self.dir.identity().initialised && self.config.let_in.is_none() && self.members().len() > 1
+        let Stored { member, initialised, .. } = *self.dir.identity();
+        !initialised
+            && self.config.let_in.as_ref().is_none_or(|let_in| let_in.is_initial(member))
+            && self.members().len() > 1
     }
 
     /// Returns the members listed in the join response, which is newer than this member's table.

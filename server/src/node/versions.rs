@@ -14,8 +14,7 @@ use crate::{
 const RETRY_MS: u64 = 1_000;
 /// The leader's polling interval when there is nothing to decide (etcd's `monitorVersionInterval`).
 const LOOK_MS: u64 = 5_000;
-/// How long a new cluster waits for all members to publish their capabilities before setting its first version. All
-/// were present at bootstrap.
+/// How long a new cluster waits for all members to publish their capabilities before setting its first version.
 const FIRST_MS: u64 = 5_000;
 
 #[derive(Debug)]

@@ -145,6 +145,9 @@ impl Inbound {
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
+                    if !shell.gate.is_current(from) {
+                        return Ok(());
+                    }
                     let mut next = Some(frame?);
                     while let Some(frame) = next {
                         self.take(frame, shell, from, &mut messages)?;

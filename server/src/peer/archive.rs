@@ -41,7 +41,7 @@ async fn give(shell: &Shell, target: &Target, pipe: Taking) -> Result<(), dial::
     let urls = target.urls.borrow().clone();
     for url in urls {
         match dial::open(shell, target, &url, Purpose::Archive).await {
-            Ok((reader, write)) => return Ok(send(shell, target, reader, write, pipe).await?),
+            Ok((_, reader, write)) => return Ok(send(shell, target, reader, write, pipe).await?),
             Err(error) => last = Some(error),
         }
     }

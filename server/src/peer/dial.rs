@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     BATCH_BYTES,
-    gate::Unmet,
+    gate::{Admitted, Unmet},
     hello::{Purpose, Refusal},
     start::{HELLO_TIMEOUT, LOOK, Shell},
     stream::{self, ReadEnd, WriteEnd},
@@ -147,12 +147,12 @@ async fn connect_and_send(
         Lane::Control => Purpose::Control,
         Lane::Append => Purpose::Append,
     };
-    let (mut reader, mut write) = open(shell, target, url, purpose).await?;
+    let (peer, mut reader, mut write) = open(shell, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
     tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
     said.clear();
     outbox.open(lane);
-    let open = Open { shell, outbox, lane };
+    let open = Open { shell, peer, outbox, lane };
     let pinged = Cell::new((0, Instant::now()));
     tokio::select! {
         outcome = write_all(&open, &mut write, &pinged) => outcome?,
@@ -167,17 +167,18 @@ pub(super) async fn open(
     target: &Target,
     url: &str,
     purpose: Purpose,
-) -> Result<(Reader<ReadEnd>, WriteEnd), DialError> {
+) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
     let (read, mut write) = connect(&shell.tls, url).await?;
     let mut reader = Reader::new(read);
     let greeting = greet(shell, target, purpose, &mut reader, &mut write);
-    tokio::time::timeout(HELLO_TIMEOUT, greeting).await.map_err(|_| WireError::Silence)??;
-    Ok((reader, write))
+    let peer = tokio::time::timeout(HELLO_TIMEOUT, greeting).await.map_err(|_| WireError::Silence)??;
+    Ok((peer, reader, write))
 }
 
 /// A guard that closes an open lane on drop.
 struct Open<'a> {
     shell: &'a Shell,
+    peer: Admitted,
     outbox: &'a Arc<Outbox>,
     lane: Lane,
 }
@@ -236,7 +237,7 @@ async fn greet(
     purpose: Purpose,
     reader: &mut Reader<ReadEnd>,
     write: &mut WriteEnd,
-) -> Result<(), DialError> {
+) -> Result<Admitted, DialError> {
     let mut out = BytesMut::from(&MAGIC[..]);
     wire::put(&mut out, &shell.gate.hello(target.member, purpose, shell.transport.last()));
     write.send(&out).await.map_err(|error| DialError::HungUp(error.into()))?;
@@ -260,10 +261,10 @@ async fn greet(
     })?;
     shell.accepted(admitted.member());
     shell.transport.offers(admitted.member(), last);
-    Ok(())
+    Ok(admitted)
 }
 
-/// Writes the lane's messages and pings until a write fails.
+/// Writes the lane's messages and pings until a write fails or the handshake must be repeated.
 async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -275,6 +276,9 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
             _ = looks.tick() => {}
         }
         while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || pinged.get().1.elapsed() >= LOOK {
+            if !open.shell.gate.is_current(open.peer) {
+                return Ok(());
+            }
             if pinged.get().1.elapsed() >= LOOK {
                 let number = pinged.get().0 + 1;
                 pinged.set((number, Instant::now()));

@@ -4,15 +4,23 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use conclave_proto::conclave::peer::v1 as pb;
 
-use super::hello::{self, Belongs, Greeting, Me, Purpose, Refusal, judge};
+use super::{
+    bootstrap::{self, Bootstrap},
+    hello::{self, Belongs, Greeting, Me, Purpose, Refusal, judge},
+};
 use crate::{
     config::Endpoint,
     mutants::{self, Mutant},
-    node::{Roster, datadir::KnownPeers, log::LogIo},
+    node::{
+        Roster, StartRole,
+        datadir::{Cohort, KnownPeers},
+        log::LogIo,
+    },
     types::{LogIndex, MemberId},
 };
 
@@ -23,6 +31,9 @@ const MAX_GUESTS: usize = 64;
 #[derive(Debug)]
 pub struct Gate<Io: LogIo> {
     me: Me,
+    role: StartRole,
+    /// The other members according to the join response. Empty if this process did not ask to join.
+    joined_with: BTreeSet<MemberId>,
     inner: Mutex<Inner<Io>>,
 }
 
@@ -33,6 +44,8 @@ struct Inner<Io: LogIo> {
     /// respond to a leader that was added in the meantime.
     said: BTreeMap<MemberId, Vec<String>>,
     known: KnownPeers<Io>,
+    /// The directories that accepted a hello of this process.
+    accepted: BTreeMap<MemberId, u64>,
 }
 
 impl<Io: LogIo> Inner<Io> {
@@ -53,6 +66,9 @@ impl<Io: LogIo> Inner<Io> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admitted {
     member: MemberId,
+    incarnation: u64,
+    /// The peer had not chosen a cohort, and was not given one. See [`Gate::is_current`].
+    provisional: bool,
 }
 
 impl Admitted {
@@ -64,7 +80,7 @@ impl Admitted {
 
 /// Why a peer was not admitted.
 #[derive(Debug)]
-pub enum Closed {
+pub(super) enum Closed {
     Refused {
         refusal: Refusal,
         /// The peer's recorded incarnation.
@@ -96,7 +112,7 @@ pub enum Unmet {
     Removed,
     /// The peer has recorded a different incarnation for this member.
     Emptied { known: u64 },
-    /// See [`Closed::Disk`].
+    /// The peer could not be recorded.
     Disk(io::Error),
 }
 
@@ -104,8 +120,20 @@ impl<Io: LogIo> Gate<Io> {
     /// `roster` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
     /// members that are not in the local table yet.
     #[must_use]
-    pub fn new(me: Me, roster: Roster, named: BTreeMap<MemberId, Vec<String>>, known: KnownPeers<Io>) -> Self {
-        Self { me, inner: Mutex::new(Inner { roster, said: named, known }) }
+    pub fn new(
+        me: Me,
+        role: StartRole,
+        roster: Roster,
+        named: BTreeMap<MemberId, Vec<String>>,
+        known: KnownPeers<Io>,
+    ) -> Self {
+        let joined_with = named.keys().copied().filter(|member| *member != me.member).collect();
+        Self {
+            me,
+            role,
+            joined_with,
+            inner: Mutex::new(Inner { roster, said: named, known, accepted: BTreeMap::new() }),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<Io>> {
@@ -158,33 +186,80 @@ impl<Io: LogIo> Gate<Io> {
     ///
     /// # Errors
     /// See [`Closed`].
-    pub fn admit(&self, other: &Greeting, may_be_new: bool) -> Result<Admitted, Closed> {
+    pub(super) fn admit(&self, other: &Greeting, theirs: &Bootstrap, may_be_new: bool) -> Result<Admitted, Closed> {
         let mut inner = self.lock();
-        let known = inner.known.get(other.member);
-        judge(&self.me, other, inner.belongs(self.me.member, other.member, may_be_new), known)
+        let Greeting { member, incarnation, .. } = *other;
+        let conflicts = theirs.conflicts(&self.me, self.role, &inner.known);
+        let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
+        let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
+        let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty() };
+        let known = cohort.get(&member).copied().or(inner.known.get(member));
+        judge(&self.me, other, inner.belongs(self.me.member, member, may_be_new), known)
             .map_err(|refusal| Closed::Refused { refusal, known })?;
-        if mutants::is(Mutant::EmptiedComesBack) && known.is_some() {
-            return Ok(Admitted { member: other.member });
+        if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
+            return Ok(admitted);
         }
-        inner.known.remember(other.member, other.incarnation).map_err(Closed::Disk)?;
-        Ok(Admitted { member: other.member })
+        if adopts {
+            inner.known.set_cohort(theirs.cohort.clone()).map_err(Closed::Disk)?;
+            inner.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
+        } else if !theirs.undecided {
+            self.saw_cluster(&mut inner).map_err(Closed::Disk)?;
+        }
+        if conflicts {
+            return Err(Closed::Refused { refusal: Refusal::History, known });
+        }
+        inner.known.remember(member, incarnation).map_err(Closed::Disk)?;
+        Ok(admitted)
+    }
+
+    /// Keeps this directory from ever creating a cluster with a mere majority.
+    fn saw_cluster(&self, inner: &mut Inner<Io>) -> io::Result<()> {
+        if bootstrap::is_undecided(self.role, &inner.known) { inner.known.set_seen_cluster() } else { Ok(()) }
+    }
+
+    fn bootstrap(&self) -> Bootstrap {
+        Bootstrap::of(self.role, &self.lock().known)
+    }
+
+    /// Returns false if the connection must repeat its handshake: this member has since chosen a cohort without the peer,
+    /// which may have chosen another.
+    #[must_use]
+    pub fn is_current(&self, peer: Admitted) -> bool {
+        let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
+        !peer.provisional || allows(self.lock().known.cohort())
+    }
+
+    /// Returns whether an initial member's first start may run Raft, after it has dialed the others for `waited`.
+    ///
+    /// # Errors
+    /// Fails if the decision cannot be stored.
+    pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
+        let Inner { roster, known, accepted, .. } = &mut *self.lock();
+        // Initial members may have left. No current member has heard from an earlier directory.
+        if !self.joined_with.is_empty() && self.joined_with.iter().all(|member| accepted.contains_key(member)) {
+            return Ok(true);
+        }
+        let accepted = accepted.keys().copied().filter(|member| roster.members.contains_key(member)).collect();
+        bootstrap::try_start(&self.me, self.role, known, &accepted, roster.members.len(), waited)
     }
 
     /// Builds a hello for a member. `last` is the local last log index.
     #[must_use]
     pub fn hello(&self, to: MemberId, purpose: Purpose, last: LogIndex) -> pb::Hello {
-        hello::hello(&self.me, to, purpose, last, self.my_urls())
+        let hello = hello::hello(&self.me, to, purpose, last, self.my_urls());
+        pb::Hello { bootstrap: Some(self.bootstrap().encode()), ..hello }
     }
 
     /// Validates an incoming hello and builds the reply.
     ///
     /// # Errors
-    /// See [`Closed::Disk`]. No reply is sent in that case.
+    /// Fails if the peer cannot be recorded. No reply is sent in that case.
     pub fn judge(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<Judged> {
         let (greeting, purpose) = hello::read_hello(hello);
         let urls = reachable(&hello.peer_urls);
+        let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let refused = |refusal| Err((greeting.member, refusal));
-        let (met, known) = match purpose.map(|purpose| (self.admit(&greeting, !urls.is_empty()), purpose)) {
+        let (met, known) = match purpose.map(|purpose| (self.admit(&greeting, &theirs, !urls.is_empty()), purpose)) {
             Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, greeting.last)), Some(greeting.incarnation)),
             Some((Err(Closed::Refused { refusal, known }), _)) => (refused(refusal), known),
             Some((Err(Closed::Disk(error)), _)) => return Err(error),
@@ -192,7 +267,8 @@ impl<Io: LogIo> Gate<Io> {
         };
         let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.said(*admitted, urls));
         let judged = met.as_ref().map(|_| ()).map_err(|(_, refusal)| *refusal);
-        Ok(Judged { reply: hello::reply(&self.me, last, judged, known), met, moved })
+        let bootstrap = met.is_ok().then(|| self.bootstrap().encode());
+        Ok(Judged { reply: pb::HelloReply { bootstrap, ..hello::reply(&self.me, last, judged, known) }, met, moved })
     }
 
     /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.
@@ -206,14 +282,28 @@ impl<Io: LogIo> Gate<Io> {
         if greeting.member != target && ours {
             return Err(Unmet::Refused(Refusal::Addressee));
         }
+        if ours && matches!(refused, Some(Refusal::Incarnation | Refusal::Removed)) {
+            self.saw_cluster(&mut self.lock()).map_err(Unmet::Disk)?;
+        }
+        let theirs = Bootstrap::decode(reply.bootstrap.as_ref());
         match refused {
             Some(Refusal::Incarnation) if ours && reply.known_incarnation != self.me.incarnation => {
                 Err(Unmet::Emptied { known: reply.known_incarnation })
             }
             Some(Refusal::Removed) if ours => Err(Unmet::Removed),
+            // An emptied peer cannot accept the cohort either. Report the more precise cause.
+            Some(Refusal::History)
+                if self.bootstrap().cohort.get(&target).is_some_and(|known| *known != reply.incarnation) =>
+            {
+                Err(Unmet::Refused(Refusal::Incarnation))
+            }
             Some(refusal) => Err(Unmet::RefusedUs(refusal)),
-            None => match self.admit(&greeting, false) {
-                Ok(admitted) => Ok((admitted, greeting.last)),
+            None => match self.admit(&greeting, &theirs, false) {
+                Ok(admitted) => {
+                    self.lock().accepted.insert(target, greeting.incarnation);
+                    // This member may have chosen its cohort after it sent the hello.
+                    Ok((Admitted { provisional: theirs.undecided, ..admitted }, greeting.last))
+                }
                 Err(Closed::Refused { refusal, .. }) => Err(Unmet::Refused(refusal)),
                 Err(Closed::Disk(error)) => Err(Unmet::Disk(error)),
             },

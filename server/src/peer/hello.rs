@@ -55,6 +55,8 @@ pub enum Refusal {
     Malformed,
     /// The peer was removed. Member IDs are never reused.
     Removed,
+    /// The peer comes from another first start under the same cluster ID.
+    History,
 }
 
 /// The peer's membership status, as known locally.
@@ -68,7 +70,7 @@ pub enum Belongs {
 }
 
 impl Refusal {
-    pub(super) const ALL: [(Self, pb::Refusal); 8] = [
+    pub(super) const ALL: [(Self, pb::Refusal); 9] = [
         (Self::Protocol, pb::Refusal::Protocol),
         (Self::Cluster, pb::Refusal::Cluster),
         (Self::Addressee, pb::Refusal::Addressee),
@@ -77,6 +79,7 @@ impl Refusal {
         (Self::Incarnation, pb::Refusal::Incarnation),
         (Self::Malformed, pb::Refusal::Malformed),
         (Self::Removed, pb::Refusal::Removed),
+        (Self::History, pb::Refusal::History),
     ];
 
     /// Describes the rejection for the log.
@@ -90,6 +93,7 @@ impl Refusal {
             Self::Stranger => "not a known member of the cluster",
             Self::Incarnation => "its data directory was emptied or replaced",
             Self::Malformed => "invalid handshake",
+            Self::History => "the cluster was created twice, and the two members have different histories",
             Self::Removed => "it was removed from the cluster",
         }
     }

@@ -82,11 +82,15 @@ pub(super) fn answer_out(answer: JoinAnswer) -> pb::JoinAnswer {
         JoinAnswer::Unknown(members) => {
             pb::JoinAnswer { members: addresses(members), ..of(State::Unknown, MemberId(0)) }
         }
-        JoinAnswer::Expected { member, let_in } => pb::JoinAnswer {
-            founders: addresses(let_in.founders),
-            members: addresses(let_in.members),
-            ..of(State::Expected, member)
-        },
+        JoinAnswer::Expected { member, let_in } => {
+            // After `Expected`, a member of the first release would start without the handshake.
+            let state = if let_in.is_initial(member) { State::Initial } else { State::Expected };
+            pb::JoinAnswer {
+                founders: addresses(let_in.founders),
+                members: addresses(let_in.members),
+                ..of(state, member)
+            }
+        }
     }
 }
 

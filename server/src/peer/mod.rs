@@ -8,9 +8,9 @@
 //! - *Every peer is validated.* Both ends call the pure function [`judge`] before reading any frame (`tests::hello`
 //!   covers every mismatch).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
-//!   Only [`Gate::admit`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
-//! - *A first start checks with all initial members.* Raft starts in a new data directory only after each has replied
-//!   to a hello without reporting a different incarnation ([`Greetings`]; process test `a_wiped_data_directory_is_rejected`).
+//!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
+//! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them
+//!   have recorded it, and none has objected ([`Gate::try_start`]; process test `a_wiped_data_directory_is_rejected`).
 //!   See `docs/peer-protocol.md` for the argument.
 //! - *A removed member stays out*, even if it missed its removal. The reply to its hello notifies it, and it exits
 //!   (process test `a_removed_member_cannot_rejoin`).
@@ -59,6 +59,7 @@ mod socket;
 mod stream;
 mod wire;
 
+mod bootstrap;
 mod gate;
 
 mod archive;
@@ -77,9 +78,10 @@ pub(crate) mod fuzzing;
 mod tests;
 
 pub use self::{
+    bootstrap::GRACE_PERIOD,
     convert::{message_in, message_out},
     dial::reach,
-    gate::{Admitted, Closed, Gate, Greeted, Greetings, Judged, Unmet},
+    gate::{Admitted, Gate, Greeted, Greetings, Judged, Unmet},
     hello::{Belongs, Greeting, Me, Purpose, Refusal, judge},
     join::ask,
     socket::{ListenSocket, connect},

@@ -27,7 +27,7 @@ use super::{
     hello::{Me, Purpose, Refusal},
 };
 use crate::{
-    node::{self, JoinAnswer, JoinAsk, Lane, Roster, Transport, datadir::KnownPeers, log::RealIo},
+    node::{self, JoinAnswer, JoinAsk, Lane, Roster, StartRole, Transport, datadir::KnownPeers, log::RealIo},
     tls,
     types::MemberId,
 };
@@ -69,6 +69,7 @@ impl Timing {
 /// Configuration of the peer transport.
 pub struct PeersConfig {
     pub me: Me,
+    pub role: StartRole,
     /// The members and their addresses. May include this member.
     pub members: BTreeMap<MemberId, Vec<String>>,
     /// Members from the join response that are not in the local table yet.
@@ -93,7 +94,7 @@ pub(super) type Newcomers = Box<dyn Fn(JoinAsk) -> Pin<Box<dyn Future<Output = J
 
 /// State shared by the tasks of the peer thread.
 pub(super) struct Shell {
-    pub(super) gate: Gate<RealIo>,
+    pub(super) gate: Arc<Gate<RealIo>>,
     pub(super) transport: Transport,
     pub(super) timing: Timing,
     pub(super) tls: Arc<tls::Dialer>,
@@ -238,7 +239,7 @@ impl Turn {
 
 /// The running peer transport.
 pub struct Peers {
-    member: MemberId,
+    gate: Arc<Gate<RealIo>>,
     threads: [JoinHandle<()>; 2],
     stop: watch::Sender<bool>,
     greeted: watch::Receiver<Greeted>,
@@ -273,10 +274,11 @@ impl Peers {
         let door = node::spawn("peer-door", move || {
             LocalSet::new().block_on(&at_the_door, door::open(listeners, members, handed_on, until));
         })?;
-        let asked = Arc::clone(&newcomers);
+        let gate = Arc::new(Gate::new(config.me, config.role, begin_with, config.named, known));
+        let (asked, shared_gate) = (Arc::clone(&newcomers), Arc::clone(&gate));
         let thread = node::spawn("peer", move || {
             let shell = Rc::new(Shell {
-                gate: Gate::new(config.me, begin_with, config.named, known),
+                gate: shared_gate,
                 transport,
                 timing: config.timing,
                 tls: config.tls,
@@ -307,13 +309,21 @@ impl Peers {
                 }
             });
         })?;
-        Ok(Self { member: me, threads: [door, thread], stop, greeted: watching, http, newcomers })
+        Ok(Self { gate, threads: [door, thread], stop, greeted: watching, http, newcomers })
     }
 
     /// Returns the local member's ID.
     #[must_use]
     pub fn member(&self) -> MemberId {
-        self.member
+        self.gate.me().member
+    }
+
+    /// See [`Gate::try_start`].
+    ///
+    /// # Errors
+    /// Fails if the decision cannot be stored.
+    pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
+        self.gate.try_start(waited)
     }
 
     /// Subscribes to whether the other members have accepted this member's data directory.

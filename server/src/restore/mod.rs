@@ -25,7 +25,7 @@
 //! 2. Create the directory with `unfinished` in it. Validate the file again while loading it into a store.
 //! 3. Apply any [`Increments`]. Convert the state to the new cluster in one batch, and create a log that starts after
 //!    its last entry.
-//! 4. Write the identity and remove `unfinished`. The first start checks with all other members as usual, so a wiped
+//! 4. Write the identity and remove `unfinished`. The first start checks with the other members as usual, so a wiped
 //!    member that is restored again next to running ones is rejected.
 //!
 //! # Recovery steps

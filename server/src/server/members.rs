@@ -22,6 +22,8 @@ use crate::{
 /// How often a first start logs the members that it is waiting for.
 const SAY_WAITING: Duration = Duration::from_secs(5);
 
+/// How often a waiting first start checks whether it may continue.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay between join attempts: about one election.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// etcd's delay between a member's removal and its exit.
@@ -87,7 +89,7 @@ pub(super) fn start(
     let timing =
         Timing { election: config.election_timeout, read: config.raft_read_timeout, write: config.raft_write_timeout };
     let members = prepared.members().iter().map(Member::address).collect();
-    let config = PeersConfig { me, members, named: prepared.named(), timing, tls };
+    let config = PeersConfig { me, role: prepared.role(), members, named: prepared.named(), timing, tls };
     let known = prepared.known_peers()?;
     Peers::start(config, listeners, prepared.transport(), known).map_err(|error| super::thread_failed(error).into())
 }
@@ -97,7 +99,7 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
     if prepared.must_greet() {
         return greet(peers, ends).await;
     }
-    let Some(delay) = prepared.bootstrap_delay() else { return Ok(true) };
+    let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
     tokio::select! {
         biased;
@@ -118,35 +120,39 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
     })
 }
 
-/// Waits until all other members have admitted this one. Returns false if a signal arrives first.
+/// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
 async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
-    let mut greeted = peers.greeted();
-    let mut say = tokio::time::interval(SAY_WAITING);
-    // Skip the immediate first tick. Most starts finish before the next.
-    say.tick().await;
+    let (mut greeted, began, mut next_log) = (peers.greeted(), tokio::time::Instant::now(), SAY_WAITING);
     loop {
-        let now = greeted.borrow_and_update().clone();
-        match &now {
-            Greeted::All => return Ok(true),
+        let absent: Vec<_> = match &*greeted.borrow_and_update() {
+            Greeted::All => Vec::new(),
             Greeted::Emptied { by, known } => return Err(Failure::emptied(by.0, *known)),
             Greeted::Removed { by } => return Err(Failure::removed(peers.member(), *by)),
-            Greeted::Waiting(_) => {}
+            Greeted::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
+        };
+        let (members, waited) = (absent.join(","), began.elapsed());
+        if peers
+            .try_start(waited)
+            .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?
+        {
+            if !absent.is_empty() && waited >= peer::GRACE_PERIOD {
+                tracing::info!(members, "starting without some initial members; they can join later");
+            }
+            return Ok(true);
+        }
+        if waited >= next_log {
+            next_log = waited + SAY_WAITING;
+            let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
+            tracing::info!(members, hint, "first start is waiting for more initial members");
         }
         tokio::select! {
-                    changed = greeted.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
-                    signal = ends.next() => {
-                        tracing::info!(signal, "stopping before the first start was finished");
-                        return Ok(false);
-                    }
-                    _ = say.tick() => {
-                        if let Greeted::Waiting(members) = &now {
-                            let members: Vec<_> = members.iter().map(|member| format!("{:x}", member.0)).collect();
-                            let members = members.join(",");
-                            let hint = "start each of them with --initial-cluster-state=new";
-        tracing::info!(members, hint, "a first start waits for all other members of the initial cluster");
-                        }
-                    }
-                }
+            changed = greeted.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
+            signal = ends.next() => {
+                tracing::info!(signal, "stopping during the first start");
+                return Ok(false);
+            }
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
     }
 }
 

@@ -42,6 +42,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         }),
         token: config.initial_cluster_token.clone(),
         let_in: None,
+        bootstrap_delay: config.bootstrap_delay,
         host: node::Host::default(),
         engine: EngineOptions {
             block_cache_bytes: config.block_cache_bytes,

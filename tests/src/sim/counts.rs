@@ -76,6 +76,7 @@ counts! {
     wiped: "disks wiped", seldom;
     emptied_refused: "emptied members rejected by peers", seldom;
     refused_peers: "handshakes rejected", seldom;
+    late_starts: "initial members that first started after writes were acknowledged", rarely;
     connections: "connections between members", many;
     members_added: "members added", seldom;
     members_promoted: "learners promoted", seldom;

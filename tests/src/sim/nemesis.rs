@@ -268,12 +268,15 @@ impl World {
     }
 
     /// Only a minority may lose disks, and only after all initial members have completed their first start. Before
-    /// that, the others would wait forever for the lost member (`docs/peer-protocol.md`).
+    /// that, an emptied member and a late one could create a second cluster (`docs/peer-protocol.md`).
     fn may_lose_a_disk(&mut self, member: usize) -> bool {
         let spare = self.spare(None).unwrap_or_default();
-        let founders = self.machines.iter().filter(|machine| !machine.place.newcomer);
-        let founded = founders.into_iter().all(|machine| machine.initialised || machine.wiped || machine.is_gone());
-        founded && self.lost(None) < spare && self.machines[member].before_loss.is_none()
+        self.initial_members_have_run() && self.lost(None) < spare && self.machines[member].before_loss.is_none()
+    }
+
+    pub(super) fn initial_members_have_run(&self) -> bool {
+        let mut initial = self.machines.iter().filter(|machine| !machine.place.newcomer);
+        initial.all(|machine| machine.initialised || machine.wiped || machine.is_gone())
     }
 
     /// The machine comes back with an empty disk, and is started as it always is.

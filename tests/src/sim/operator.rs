@@ -68,7 +68,8 @@ impl World {
     }
 
     fn what_to_change(&mut self) -> Option<Kind> {
-        if !self.options.changes || self.rng.random_ratio(1, 10) {
+        // A late member would need other flags after a change, and machines keep theirs.
+        if !self.options.changes || !self.initial_members_have_run() || self.rng.random_ratio(1, 10) {
             return self.alarm_or_version();
         }
         let members = self.judge.truth().table().list();

@@ -51,6 +51,8 @@ pub struct Options {
     pub wipes: bool,
     /// All members lose power mid-batch, and only its sync watermarks survive.
     pub last_batches: bool,
+    /// A minority of the initial members starts long after the others: in every fifth seed.
+    pub late_members: bool,
     pub log_cuts: bool,
     /// Logs are truncated past lagging followers, which then need snapshots.
     pub archives: bool,
@@ -131,7 +133,13 @@ impl Options {
             full_disks: rng.random_bool(0.3),
             forced_recoveries: rng.random_bool(0.2),
             recipes: false,
+            late_members: false,
         }
+    }
+
+    /// Returns whether the machine with this index is a late initial member.
+    pub(super) fn is_late(&self, index: usize) -> bool {
+        self.late_members && index > self.members / 2 && index < self.members
     }
 
     /// Disables one of [`BACKGROUND`].
@@ -168,6 +176,7 @@ impl Options {
             transfers: false,
             rot: false,
             wipes: false,
+            late_members: false,
             last_batches: false,
             archive_us: 1_000,
             changes: false,

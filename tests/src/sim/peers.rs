@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_server::{
     node::{Lane, Message, MessageKind, Outbox, Prepared, Roster, StartError, Transport, datadir::note_members},
-    peer::{Gate, Greeted, Greetings, Me, Purpose, Unmet},
+    peer::{Admitted, Gate, Me, Purpose, Unmet},
     types::{LogIndex, MemberId},
 };
 use rand::RngExt;
@@ -31,11 +31,12 @@ const AGAIN_US: u64 = 10_000_000;
 /// A process's peer connection state.
 pub(super) struct Doors {
     gate: Gate<SimFolder>,
-    greetings: Greetings,
     transport: Transport,
     roster: watch::Receiver<Roster>,
     /// The connections that this process opened, each with the `life` of the process at the other end.
     connections: BTreeMap<MemberId, (Arc<Outbox>, u64)>,
+    /// The results of each connection's handshake, at this end and at the other.
+    admissions: BTreeMap<MemberId, [Admitted; 2]>,
 }
 
 impl Doors {
@@ -45,25 +46,25 @@ impl Doors {
         let mut roster = transport.roster();
         roster.mark_changed();
         let known = roster.borrow().clone();
-        let greetings = Greetings::new(known.members.keys().copied().filter(|other| *other != me.member).collect());
-        let gate = Gate::new(me, known, prepared.named(), prepared.known_peers()?);
-        Ok(Self { gate, greetings, transport, roster, connections: BTreeMap::new() })
+        let gate = Gate::new(me, prepared.role(), known, prepared.named(), prepared.known_peers()?);
+        Ok(Self { gate, transport, roster, connections: BTreeMap::new(), admissions: BTreeMap::new() })
     }
 
     pub(super) fn gate(&self) -> &Gate<SimFolder> {
         &self.gate
     }
-
-    pub(super) fn let_in_by_all(&self) -> bool {
-        *self.greetings.state() == Greeted::All
-    }
 }
 
 impl World {
     fn is_connected(&self, (from, to): Link) -> bool {
-        let doors = self.machines[Self::place(from)].doors.as_ref();
-        let connection = doors.and_then(|doors| doors.connections.get(&to));
-        connection.is_some_and(|(_, life)| *life == self.machines[Self::place(to)].life)
+        let (Some(mine), peer) = (&self.machines[Self::place(from)].doors, &self.machines[Self::place(to)]) else {
+            return false;
+        };
+        let is_current = |[here, there]: &[Admitted; 2]| {
+            mine.gate.is_current(*here) && peer.doors.as_ref().is_none_or(|theirs| theirs.gate.is_current(*there))
+        };
+        mine.connections.get(&to).is_some_and(|(_, life)| *life == peer.life)
+            && mine.admissions.get(&to).is_some_and(is_current)
     }
 
     /// Connects one member to another unless it is connected already. Returns whether there is a connection.
@@ -228,7 +229,7 @@ impl World {
         match heard {
             Ok((admitted, last)) => {
                 let doors = caller.doors.as_mut().expect("checked above");
-                doors.greetings.accepted(admitted.member());
+                doors.admissions.insert(to, [admitted, judged.met.expect("the peer accepted").0]);
                 let outbox = doors.transport.outbox(to);
                 Lane::ALL.into_iter().for_each(|lane| outbox.open(lane));
                 doors.connections.insert(to, (outbox, life));
@@ -236,15 +237,11 @@ impl World {
                 self.offers(here, to, last);
                 true
             }
-            Err(Unmet::Emptied { known }) => {
-                let doors = caller.doors.as_mut().expect("checked above");
-                doors.greetings.emptied(to, known);
+            Err(Unmet::Emptied { .. }) => {
                 self.ends_emptied(here, to);
                 false
             }
             Err(Unmet::Removed) => {
-                let doors = caller.doors.as_mut().expect("checked above");
-                doors.greetings.removed(to);
                 self.is_to_leave(here);
                 false
             }

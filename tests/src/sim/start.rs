@@ -27,6 +27,8 @@ use super::{
 
 /// How often a start-up that waits for other members is stepped.
 const POLL_INTERVAL_US: u64 = 50_000;
+/// The earliest start of a late initial member.
+const LATE_START_US: u64 = 10_000_000;
 const LONG_REPLAY_ENTRIES: usize = 50;
 /// So little log that a follower which is briefly away needs a snapshot.
 const KEEP_LITTLE: KeepLog = KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
@@ -50,9 +52,10 @@ impl World {
             .first
             .iter()
             .map(|member| InitialMember { name: format!("m{}", member.id), peer_urls: member.peer_urls.clone() });
+        let joins = machine.place.newcomer || (self.options.is_late(place) && self.seed.is_multiple_of(2));
         let forgetful = FeedConfig { keep_bytes: 0, piece_entries: 4 };
         NodeConfig {
-            mode: if machine.place.newcomer { Mode::Join } else { Mode::Found },
+            mode: if joins { Mode::Join } else { Mode::Found },
             initial: Ok(initial.collect()),
             log_segment_bytes: SEGMENT_BYTES,
             max_request_bytes: SEGMENT_BYTES as usize / 2,
@@ -80,6 +83,9 @@ impl World {
         let machine = &mut self.machines[place];
         if machine.is_up() || machine.refuses || machine.is_gone() {
             return;
+        }
+        if self.options.is_late(place) && self.schedule.now_us() < LATE_START_US {
+            return self.schedule.at(LATE_START_US + self.rng.random_range(0..LATE_START_US), Task::Start(place));
         }
         machine.life += 1;
         machine.scheduled = Default::default();
@@ -140,7 +146,12 @@ impl World {
         {
             return self.start_failed(place, &error);
         }
-        let (delay, greets) = (prepared.bootstrap_delay(), prepared.must_greet() && !doors.let_in_by_all());
+        let greets = match prepared.must_greet().then(|| doors.gate().try_start(listened)) {
+            None | Some(Ok(true)) => false,
+            Some(Ok(false)) => true,
+            Some(Err(_)) => return self.died(place),
+        };
+        let delay = prepared.bootstrap_delay();
         if machine.recovery.is_some() || greets || delay.is_some_and(|delay| listened < delay) {
             self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: place, life: machine.life });
             return self.transmit(place);
@@ -169,6 +180,8 @@ impl World {
             Ok((replica, _)) => Member::new(replica),
             Err(error) => return self.start_failed(place, &error),
         };
+        let is_late = self.options.is_late(place) && !machine.initialised && self.counts.acknowledged > 0;
+        self.counts.late_starts += u64::from(is_late);
         self.counts.first_starts += u64::from(!std::mem::replace(&mut machine.initialised, true));
         self.see_start(place, &member, &log);
         let machine = &mut self.machines[place];

@@ -81,6 +81,7 @@ impl World {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let options = Options::draw(&mut rng, members);
         let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
+        let options = Options { late_members: seed.is_multiple_of(5), ..options };
         Self::with(seed, options, rng, trace)
     }
 

@@ -7,6 +7,7 @@ mod clients;
 mod data;
 mod discovery;
 mod divergence;
+mod first_start;
 mod generated;
 mod guides;
 mod leadership;

@@ -177,10 +177,10 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_first_start_waits_for_all() -> Result<()> {
+async fn a_first_start_with_the_bootstrap_flag_waits_for_all() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 3, 5)?;
     let mut early: Vec<_> = (0..2)
-        .map(|n| Ok(Started(cluster.command(n)?.stderr(std::process::Stdio::piped()).spawn()?)))
+        .map(|n| Ok(Started(cluster.command(n)?.arg("--bootstrap").stderr(std::process::Stdio::piped()).spawn()?)))
         .collect::<Result<Vec<_>>>()?;
     // Each member records the other after their handshake.
     eventually("handshake between the two members", async || {

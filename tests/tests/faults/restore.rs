@@ -208,7 +208,7 @@ async fn three_members_are_restored_from_a_backup() -> Result<()> {
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     put(&mut client, "still", "here", 0).await?;
     says(&cluster, 2, "it belongs to another cluster").await?;
-    says(&cluster, 2, "a first start waits for all other members").await
+    says(&cluster, 2, "first start is waiting for more initial members").await
 }
 
 async fn says(cluster: &Cluster, n: usize, text: &str) -> Result<()> {

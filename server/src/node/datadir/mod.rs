@@ -23,7 +23,7 @@
 //!   ignored (`a_foreign_directory_is_left_untouched`).
 //! - A lost log is never mistaken for a first start. The identity is durable before the first Raft write, and records
 //!   when the log exists (`the_identity_survives_a_crash_at_every_call` in the test crate).
-//! - A peer's incarnation is durable before its first message is accepted, and is never replaced
+//! - A peer's incarnation is durable before its first message is accepted, and is never replaced once the member has data
 //!   (`peers_are_remembered`, assertion in [`KnownPeers::remember`]).
 //! - No member starts in a partly restored or rebootstrapped directory, which holds `unfinished` throughout (`restore`
 //!   in the test crate kills the work at each call).
@@ -64,7 +64,7 @@ pub use addresses::{note_members, noted_members};
 pub use building::Building;
 pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
-pub use known::KnownPeers;
+pub use known::{Cohort, KnownPeers};
 pub use origin::{How, Origin};
 pub use unfinished::Successor;
 use unfinished::Unfinished;

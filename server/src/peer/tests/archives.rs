@@ -59,6 +59,7 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     let patient = Duration::from_secs(5);
     let config = PeersConfig {
         me,
+        role: prepared.role(),
         named: Default::default(),
         members: others.map(|member| (member.id, member.peer_urls)).collect(),
         timing: Timing { election: Duration::from_secs(1), read: patient, write: patient },

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_proto::conclave::peer::v1 as pb;
 
 use crate::{
-    node::{Roster, datadir::KnownPeers, log::RealIo},
+    node::{Roster, StartRole, datadir::KnownPeers, log::RealIo},
     peer::{
         Belongs, Gate, Greeted, Greeting, Greetings, Me, Purpose, Refusal,
+        bootstrap::Bootstrap,
         gate::Closed,
         hello::{PROTOCOL, hello, read_hello, read_reply, reply},
         judge,
@@ -16,6 +17,7 @@ use crate::{
 };
 
 const ME: Me = Me { cluster: ClusterId(0xc), member: MemberId(1), incarnation: 0x11, level: 1 };
+const NO_COHORT: Bootstrap = Bootstrap { undecided: false, cohort: BTreeMap::new() };
 const OTHER: Greeting = Greeting {
     protocol: PROTOCOL,
     cluster: ClusterId(0xc),
@@ -61,7 +63,8 @@ fn each_handshake_mismatch_has_its_own_rejection() {
     for (other, belongs, known, expected) in table {
         assert_eq!(refusal(other, belongs, known), Some(expected), "{other:?} {belongs:?} {known:?}");
     }
-    let named: BTreeSet<_> = table.iter().map(|row| row.3).collect();
+    // The gate compares histories; see `bootstrap`.
+    let named: BTreeSet<_> = table.iter().map(|row| row.3).chain([Refusal::History]).collect();
     assert_eq!(named.len(), Refusal::ALL.len(), "the table has every refusal");
     let texts: BTreeSet<_> = Refusal::ALL.into_iter().map(|(refusal, _)| refusal.text()).collect();
     assert_eq!(texts.len(), Refusal::ALL.len());
@@ -97,30 +100,30 @@ fn gate(dir: &std::path::Path) -> Gate<RealIo> {
     let known = KnownPeers::open(RealIo::new(dir)).unwrap();
     let members = [2, 3].map(|id| (MemberId(id), Vec::new())).into();
     let roster = Roster { members, removed: [MemberId(8)].into(), ..Roster::default() };
-    Gate::new(ME, roster, Default::default(), known)
+    Gate::new(ME, StartRole::Established, roster, Default::default(), known)
 }
 
 #[test]
 fn an_incarnation_is_persisted_before_admission() {
     let temp = tempfile::tempdir().unwrap();
-    assert_eq!(gate(temp.path()).admit(&OTHER, false).unwrap().member(), MemberId(2));
+    assert_eq!(gate(temp.path()).admit(&OTHER, &NO_COHORT, false).unwrap().member(), MemberId(2));
     // Simulate a restart after a crash.
     let again = gate(temp.path());
-    assert!(again.admit(&OTHER, false).is_ok());
-    match again.admit(&Greeting { incarnation: 0x23, ..OTHER }, false) {
+    assert!(again.admit(&OTHER, &NO_COHORT, false).is_ok());
+    match again.admit(&Greeting { incarnation: 0x23, ..OTHER }, &NO_COHORT, false) {
         Err(Closed::Refused { refusal: Refusal::Incarnation, known: Some(0x22) }) => {}
         other => panic!("{other:?}"),
     }
     // A rejected peer is not recorded.
-    assert!(again.admit(&Greeting { member: MemberId(3), cluster: ClusterId(1), ..OTHER }, false).is_err());
-    assert!(again.admit(&Greeting { member: MemberId(3), incarnation: 0x33, ..OTHER }, false).is_ok());
+    assert!(again.admit(&Greeting { member: MemberId(3), cluster: ClusterId(1), ..OTHER }, &NO_COHORT, false).is_err());
+    assert!(again.admit(&Greeting { member: MemberId(3), incarnation: 0x33, ..OTHER }, &NO_COHORT, false).is_ok());
 }
 
 #[test]
 fn a_removed_member_is_rejected_after_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let removed = Greeting { member: MemberId(8), incarnation: 0x88, ..OTHER };
-    let answer = gate(temp.path()).admit(&removed, true);
+    let answer = gate(temp.path()).admit(&removed, &NO_COHORT, true);
     assert!(matches!(answer, Err(Closed::Refused { refusal: Refusal::Removed, .. })));
 }
 
@@ -131,7 +134,7 @@ fn a_learner_does_not_report_removals() {
     let gate = gate(temp.path());
     let removed = Greeting { member: MemberId(8), incarnation: 0x88, ..OTHER };
     gate.follow(Roster { learners: [ME.member].into(), removed: [removed.member].into(), ..Roster::default() });
-    assert!(matches!(gate.admit(&removed, true), Err(Closed::Refused { refusal: Refusal::Stranger, .. })));
+    assert!(matches!(gate.admit(&removed, &NO_COHORT, true), Err(Closed::Refused { refusal: Refusal::Stranger, .. })));
 }
 
 #[test]
@@ -139,7 +142,7 @@ fn no_peer_is_admitted_when_the_disk_fails() {
     let temp = tempfile::tempdir().unwrap();
     let gate = gate(temp.path());
     temp.close().unwrap();
-    assert!(matches!(gate.admit(&OTHER, false), Err(Closed::Disk(_))));
+    assert!(matches!(gate.admit(&OTHER, &NO_COHORT, false), Err(Closed::Disk(_))));
 }
 
 #[test]
@@ -166,23 +169,23 @@ fn an_unknown_member_needs_an_address_to_be_admitted() {
     let temp = tempfile::tempdir().unwrap();
     let gate = gate(temp.path());
     let new = Greeting { member: MemberId(9), incarnation: 0x99, ..OTHER };
-    assert!(matches!(gate.admit(&new, false), Err(Closed::Refused { refusal: Refusal::Stranger, .. })));
-    let admitted = gate.admit(&new, true).unwrap();
+    assert!(matches!(gate.admit(&new, &NO_COHORT, false), Err(Closed::Refused { refusal: Refusal::Stranger, .. })));
+    let admitted = gate.admit(&new, &NO_COHORT, true).unwrap();
     let there = vec!["http://there:1".to_owned()];
     assert!(gate.said(admitted, there.clone()) && !gate.said(admitted, there.clone()));
     assert_eq!(gate.addresses()[&MemberId(9)], there);
-    assert!(gate.admit(&new, false).is_ok(), "from now on it is known");
+    assert!(gate.admit(&new, &NO_COHORT, false).is_ok(), "from now on it is known");
     // If the table has a different address, both are tried.
     let members = BTreeMap::from([(MemberId(9), vec!["http://here:1".to_owned()])]);
     gate.follow(Roster { members, removed: [MemberId(2)].into(), ..Roster::default() });
     assert_eq!(gate.addresses()[&MemberId(9)], ["http://here:1", "http://there:1"]);
-    assert!(matches!(gate.admit(&OTHER, true), Err(Closed::Refused { refusal: Refusal::Removed, .. })));
+    assert!(matches!(gate.admit(&OTHER, &NO_COHORT, true), Err(Closed::Refused { refusal: Refusal::Removed, .. })));
     gate.follow(Roster { removed: [MemberId(2), MemberId(9)].into(), ..Roster::default() });
     assert!(gate.addresses().is_empty());
     // A flood of unknown members cannot fill the known-peers file.
     let crowd = (100..300).filter(|id| {
         let one = Greeting { member: MemberId(*id), incarnation: *id, ..OTHER };
-        gate.admit(&one, true).is_ok_and(|admitted| gate.said(admitted, there.clone()))
+        gate.admit(&one, &NO_COHORT, true).is_ok_and(|admitted| gate.said(admitted, there.clone()))
     });
     assert_eq!(crowd.count(), 64);
 }

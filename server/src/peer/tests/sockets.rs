@@ -13,7 +13,7 @@ use conclave_proto::conclave::peer::v1::{self as pb, frame};
 
 use crate::{
     node::{
-        Message, MessageKind, Transport,
+        Message, MessageKind, StartRole, Transport,
         datadir::KnownPeers,
         log::{EntryKind, LogEntry, RealIo},
     },
@@ -62,8 +62,14 @@ impl Room {
         let patient = Duration::from_secs(5);
         let timing = Timing { election: Duration::from_millis(100), read: patient, write: patient };
         listener.set_nonblocking(true).unwrap();
-        let config =
-            PeersConfig { me: me(member), members: others, named: BTreeMap::new(), timing, tls: Default::default() };
+        let config = PeersConfig {
+            me: me(member),
+            role: StartRole::Established,
+            members: others,
+            named: BTreeMap::new(),
+            timing,
+            tls: Default::default(),
+        };
         let peers = Peers::start(
             config,
             vec![(crate::peer::ListenSocket::Tcp(listener), None)],
@@ -163,6 +169,7 @@ fn two_members_connect_and_exchange_messages() {
     b.peers.stop();
     let folder = tempfile::tempdir().unwrap();
     let config = PeersConfig {
+        role: StartRole::Established,
         me: Me { incarnation: 0x99, ..me(2) },
         named: BTreeMap::new(),
         members: [(MemberId(1), vec![format!("http://{at_a}")])].into(),

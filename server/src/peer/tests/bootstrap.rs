@@ -1,0 +1,143 @@
+//! First starts with absent members and emptied directories, on real gates and files.
+
+use std::time::Duration;
+
+use crate::{
+    node::{Roster, StartRole, datadir::KnownPeers, log::RealIo},
+    peer::{Admitted, GRACE_PERIOD, Gate, Me, Purpose, Refusal, Unmet},
+    types::{ClusterId, LogIndex, MemberId},
+};
+
+struct Member {
+    gate: Gate<RealIo>,
+    dir: tempfile::TempDir,
+}
+
+impl Member {
+    fn open(dir: tempfile::TempDir, me: Me, size: usize, role: StartRole) -> Self {
+        let members = (1..=size as u64).map(|id| (MemberId(id), Vec::new())).collect();
+        let known = KnownPeers::open(RealIo::new(dir.path())).unwrap();
+        Self { gate: Gate::new(me, role, Roster { members, ..Roster::default() }, Default::default(), known), dir }
+    }
+
+    fn restart(self, role: StartRole) -> Self {
+        Self::open(self.dir, *self.gate.me(), self.gate.addresses().len(), role)
+    }
+
+    fn emptied(&self) -> Self {
+        let me = Me { incarnation: self.gate.me().incarnation + 100, ..*self.gate.me() };
+        Self::open(tempfile::tempdir().unwrap(), me, self.gate.addresses().len(), StartRole::Initial)
+    }
+
+    fn dial(&self, other: &Self) -> Result<Admitted, Unmet> {
+        let to = other.gate.me().member;
+        let judged = other.gate.judge(&self.gate.hello(to, Purpose::Control, LogIndex(0)), LogIndex(0)).unwrap();
+        self.gate.hear(to, &judged.reply).map(|(admitted, _)| admitted)
+    }
+
+    /// Connects to `reachable`, and returns whether the member starts after the grace period.
+    fn starts_with(&self, reachable: &[&Self]) -> bool {
+        for other in reachable {
+            self.dial(other).unwrap();
+        }
+        self.gate.try_start(GRACE_PERIOD).unwrap()
+    }
+}
+
+fn cluster<const SIZE: usize>() -> [Member; SIZE] {
+    std::array::from_fn(|n| {
+        let me = Me { cluster: ClusterId(0xc), member: MemberId(n as u64 + 1), incarnation: n as u64 + 1, level: 1 };
+        Member::open(tempfile::tempdir().unwrap(), me, SIZE, StartRole::Initial)
+    })
+}
+
+#[test]
+fn only_a_complete_cluster_skips_the_grace_period() {
+    let [a, b, c] = cluster();
+    assert!(!a.starts_with(&[]));
+    a.dial(&b).unwrap();
+    assert!(!a.gate.try_start(GRACE_PERIOD / 2).unwrap());
+    a.dial(&c).unwrap();
+    assert!(a.gate.try_start(Duration::ZERO).unwrap());
+}
+
+#[test]
+fn strict_and_joining_members_never_form_a_majority() {
+    for role in [StartRole::StrictInitial, StartRole::Joining] {
+        let [a, b, c] = cluster();
+        let a = a.restart(role);
+        assert!(!a.starts_with(&[&b]) && !b.starts_with(&[&a]));
+        assert!(a.starts_with(&[&c]));
+    }
+}
+
+#[test]
+fn a_member_of_the_cohort_finishes_an_interrupted_first_start() {
+    let [a, b, _] = cluster();
+    assert!(a.starts_with(&[&b]));
+    assert!(b.restart(StartRole::Initial).starts_with(&[&a]));
+}
+
+#[test]
+fn a_late_member_needs_a_majority_besides_itself() {
+    let [a, b, c, d, e] = cluster();
+    assert!(a.starts_with(&[&b, &c]));
+    assert!(!d.starts_with(&[&a, &b]));
+    assert!(d.starts_with(&[&c]));
+    let d = d.emptied();
+    assert!(!e.starts_with(&[&a]) && !d.starts_with(&[&e]));
+    assert!(matches!(d.dial(&c), Err(Unmet::Emptied { known: 4 })));
+}
+
+#[test]
+fn a_directory_that_has_seen_the_cluster_never_creates_another() {
+    let [a, b, c] = cluster();
+    assert!(a.starts_with(&[&b]));
+    let b = b.emptied();
+    assert!(matches!(b.dial(&a), Err(Unmet::Emptied { known: 2 })));
+    let b = b.restart(StartRole::Initial);
+    assert!(!b.starts_with(&[&c]) && !c.starts_with(&[&b]));
+}
+
+#[test]
+fn a_late_member_drops_an_emptied_peer_that_it_met_first() {
+    let [a, b, c] = cluster();
+    assert!(a.starts_with(&[&b]) && b.starts_with(&[&a]));
+    let emptied = b.emptied();
+    let connection = c.dial(&emptied).unwrap();
+    assert!(c.gate.is_current(connection));
+    assert!(!c.starts_with(&[&a]));
+    assert!(!c.gate.is_current(connection));
+    assert!(matches!(emptied.dial(&c), Err(Unmet::Emptied { known: 2 })));
+    assert!(c.starts_with(&[&b]));
+}
+
+#[test]
+fn two_histories_refuse_each_other() {
+    let [a, b, c] = cluster();
+    assert!(a.starts_with(&[&b]));
+    assert!(c.starts_with(&[&b.emptied()]));
+    let (a, c) = (a.restart(StartRole::Established), c.restart(StartRole::Established));
+    assert!(matches!(a.dial(&c), Err(Unmet::RefusedUs(Refusal::History))));
+    assert!(matches!(c.dial(&a), Err(Unmet::RefusedUs(Refusal::History))));
+}
+
+#[test]
+fn a_member_without_a_cohort_refuses_a_second_history() {
+    let [a, b, c] = cluster();
+    let a = a.restart(StartRole::Established);
+    a.dial(&b).unwrap();
+    assert!(c.starts_with(&[&b.emptied()]));
+    assert!(matches!(c.dial(&a), Err(Unmet::RefusedUs(Refusal::History))));
+}
+
+#[test]
+fn a_late_member_joins_after_an_initial_member_was_replaced() {
+    let [a, _, c, added] = cluster();
+    let list = |ids: [u64; 3]| ids.map(|id| (MemberId(id), Vec::new())).into();
+    let initial = Roster { members: list([1, 2, 3]), ..Roster::default() };
+    let known = KnownPeers::open(RealIo::new(c.dir.path())).unwrap();
+    let c = Member { gate: Gate::new(*c.gate.me(), StartRole::Joining, initial, list([1, 3, 4]), known), ..c };
+    assert!(!c.starts_with(&[&a]));
+    assert!(c.starts_with(&[&added]));
+}
