@@ -55,7 +55,12 @@ pub(super) async fn hash_kv(api: &Api, message: Bytes) -> Result<Bytes, Status> 
     let request: pb::HashKvRequest = frame::decode(message)?;
     let revision = Revision(request.revision);
     let published = api.handle.published().clone();
-    let (hash, current) = api.readers.run(move || mvcc::hash_published(&published, revision)).await??;
+    let recorded = api.handle.compaction_hashes();
+    let compute = move || match recorded.get(revision) {
+        Some(hash) => Ok((hash, published.load().position.revision)),
+        None => mvcc::hash_published(&published, revision),
+    };
+    let (hash, current) = api.readers.run(compute).await??;
     let response = pb::HashKvResponse {
         header: Some(api.header(current, api.handle.status().term)),
         hash: hash.hash,

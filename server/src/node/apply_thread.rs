@@ -15,8 +15,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_proto::conclave::raft::v1::command::Kind;
+
 use super::{
-    Answer,
+    Answer, compaction_hashes,
     core::unwrap_change,
     install::Install,
     log::{EntryKind, LogEntry, LogIo},
@@ -155,8 +157,8 @@ impl<Io: LogIo> ApplyThread<Io> {
                 ApplyItem::Entries(entries) => {
                     for entry in entries {
                         let (bytes, entry) = (entry.data.len(), decode(entry));
-                        if is_chore(&entry) {
-                            // Do not make earlier requests wait for housekeeping.
+                        if is_chore(&entry) || is_compaction(&entry) {
+                            // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
                             self.apply(&mut batch)?;
                         }
                         batch.add(entry, bytes);
@@ -197,7 +199,12 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.operations.extend(entries.iter().map(super::apply_stats::operation));
         self.state.set_watched(self.shared.inbox.is_watched());
         let began = self.shared.host.now();
+        let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
+        let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let applied = self.state.apply(entries)?;
+        if let Some((recorder, revision)) = recorder.zip(applied.first().and_then(|first| first.effects.compacted)) {
+            recorder.record(revision);
+        }
         let took = self.shared.host.now() - began;
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.applied(&applied);
@@ -332,6 +339,12 @@ impl Batch {
 fn is_chore(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
+}
+
+/// Excludes revision 0, which means the current revision to HashKV.
+fn is_compaction(committed: &Committed) -> bool {
+    let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
+    matches!(kind, Some(Kind::Compact(compact)) if compact.revision > 0)
 }
 
 /// Decodes a committed entry. Stops the process on failure, since skipping the entry would make the state diverge.

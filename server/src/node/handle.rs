@@ -273,6 +273,11 @@ impl Handle {
         }
     }
 
+    #[must_use]
+    pub fn compaction_hashes(&self) -> Arc<super::CompactionHashes> {
+        Arc::clone(&self.shared.compaction_hashes)
+    }
+
     /// Returns the slot holding the latest view, for reads that finish on another thread.
     #[must_use]
     pub fn published(&self) -> &Published {

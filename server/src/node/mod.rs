@@ -126,6 +126,7 @@ mod backup;
 mod bootstrap;
 mod carry;
 mod chores;
+mod compaction_hashes;
 mod compactor;
 mod encode;
 mod history;
@@ -179,6 +180,7 @@ pub use self::{
     bootstrap::StartRole,
     catch_up::Verdict,
     chores::Chores,
+    compaction_hashes::CompactionHashes,
     compactor::AutoCompaction,
     core::{FeedConfig, Fetch, RaftStart, Standing, first_conf_state, unwrap_change},
     drive::{

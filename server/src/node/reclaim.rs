@@ -186,7 +186,11 @@ impl<Io: LogIo> Reclaim<Io> {
         let keep = if self.was_scarce { self.keep.on_a_full_disk() } else { self.keep };
         let archives = &self.shared.archives;
         let rest = |floor| self.history.dropped(&self.engine, floor);
-        let flushed = drop_history(&self.engine, &|compacted| archives.floor(compacted), &mut self.dropped, rest);
+        let floor = |compacted| {
+            self.shared.compaction_hashes.compute_all();
+            archives.floor(compacted)
+        };
+        let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rest);
         let needed = Needed { follower: self.shared.needed_from(), archive: archives.lowest() };
         let bytes_from = |index| self.reader.bytes_from(index);
         archives.press(keep.is_pressing(flushed, needed.archive, bytes_from));

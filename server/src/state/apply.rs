@@ -137,6 +137,12 @@ impl State {
         self.mark.as_ref().map(|mark| mark.index)
     }
 
+    /// Returns the store's size as the quota counts it.
+    #[must_use]
+    pub fn logical_bytes(&self) -> u64 {
+        self.engine.logical_bytes()
+    }
+
     /// First start only: writes initial members and ConfState, and makes them durable.
     pub fn bootstrap(&mut self, initial: &[Member], conf_state: Vec<u8>) {
         let fresh = self.settled == Settled::fresh() && self.mark.is_none() && self.installing.is_none();

@@ -205,7 +205,7 @@ async fn step(pair: &mut Pair, streams: &mut Streams, op: &Op) -> Result<()> {
             streams.settle(pair).await?;
             pair.call(op).await.map(drop)
         }
-        // etcd returns a hash cached before that compaction, and matches Conclave only after it is evicted. After a
+        // etcd records the hash in the background, so its response depends on timing (see `compaction_hashes`). After a
         // compaction at revision 0, it even returns that hash for the current revision.
         Op::HashKv(r) if pair.hashed.contains(&r.revision) => {
             pair.coverage.count("hash_kv.kept");

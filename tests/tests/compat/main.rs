@@ -3,6 +3,7 @@
 mod applications;
 mod binary_swap;
 mod certificate_forms;
+mod compaction_hashes;
 mod conclavectl;
 mod differential;
 mod drop_in;
