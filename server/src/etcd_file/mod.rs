@@ -60,6 +60,11 @@ pub enum Unfit {
     Newer(String),
     #[error("the file is corrupt: {0}")]
     Damaged(String),
+    #[error(
+        "the WAL holds a transaction of user {0:?} that some etcd releases permit and others deny, and its outcome is not \
+         in the database. Start etcd again on all members, write any key, stop etcd cleanly, and retry"
+    )]
+    AmbiguousPermission(String),
 }
 
 /// A writer that hashes the bytes passing through it.

@@ -4,13 +4,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use conclave_proto::{
     conclave::raft::v1::{self as entry, Caller, command::Kind},
-    etcdserverpb::{self as pb, alarm_request::AlarmAction},
+    etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
 };
 
-use super::{Unfit, Wal, wal::decode};
+use super::{Contents, Unfit, Wal, wal::decode};
 use crate::{
-    alarm::Alarm,
-    state::{Committed, Request, State},
+    state::{Committed, Request, State, authorize},
     types::Term,
 };
 
@@ -81,19 +80,22 @@ enum Operation {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// Raises the database's `alarms`, then applies the whole tail of the WAL. Returns the length of the tail.
+/// Raises the database's alarms, then applies the whole tail of the WAL. Returns the length of the tail.
 ///
 /// The tail may end in uncommitted entries. Like a new Raft leader, the caller commits them.
 ///
 /// # Errors
-/// If an entry cannot be decoded. A request that fails is no error: it failed in etcd too.
-pub fn replay(state: &mut State, alarms: &[Alarm], wal: &Wal) -> Result<usize, Unfit> {
+/// If an entry cannot be decoded, or if its outcome in etcd is unknown. A request that fails is no error: it failed in etcd too.
+pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize, Unfit> {
     let term = Term(wal.hard_state.term).max(state.applied().1);
-    let mut apply = |entry| {
+    let mut apply = |entry: Option<entry::Entry>| {
+        if let Some(entry) = entry.as_ref().filter(|_| !database.version.starts_with("3.7.")) {
+            check_outcome_is_known(state, entry)?;
+        }
         let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
         state.apply(vec![committed]).map(drop).map_err(|stop| Unfit::Damaged(stop.to_string()))
     };
-    for alarm in alarms {
+    for alarm in &database.alarms {
         let kind = Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: true });
         apply(Some(with_caller(kind, RequestHeader::default())))?;
     }
@@ -106,6 +108,31 @@ pub fn replay(state: &mut State, alarms: &[Alarm], wal: &Wal) -> Result<usize, U
     // Clients such as Patroni treat a lower term as stale, so the state ends in etcd's last one.
     apply(None)?;
     Ok(wal.tail().count())
+}
+
+/// Patch releases before 3.7 differ in how much of a transaction they check, and the files do not name the patch release.
+/// A guess would either drop an acknowledged write or apply a forbidden one.
+fn check_outcome_is_known(state: &State, entry: &entry::Entry) -> Result<(), Unfit> {
+    let kind = entry.command.as_ref().and_then(|command| command.kind.as_ref());
+    let caller = entry.header.as_ref().and_then(|header| header.caller.as_ref());
+    let (Some(Kind::Txn(txn)), Some(caller)) = (kind, caller) else { return Ok(()) };
+    let permits = |txn: &pb::TxnRequest| authorize(&state.read_view().view, Some(caller), &Request::Txn(txn)).is_ok();
+    if !permits(txn) && permits(&always_checked(txn.clone())) {
+        return Err(Unfit::AmbiguousPermission(caller.user.clone()));
+    }
+    Ok(())
+}
+
+/// Removes the parts that older releases do not check: nested transactions, and a put's lease and previous value.
+fn always_checked(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(request_op::Request::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
+            Some(request_op::Request::RequestTxn(_)) => op.request = None,
+            _ => {}
+        }
+    }
+    txn
 }
 
 /// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.

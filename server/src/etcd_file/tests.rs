@@ -24,7 +24,7 @@ use crate::{
 #[test]
 fn trees_fit_their_announced_size() {
     for (count, key, value) in
-        [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601)]
+        [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601), (2, 4, 3 << 20)]
     {
         let records: Vec<_> = (0..count).map(|n: u32| (n.to_be_bytes().repeat(key / 4), vec![7; value])).collect();
         let mut reader = Reader::open(Cursor::new(bolt(&[(b"b", records.clone())]))).unwrap();
@@ -36,6 +36,22 @@ fn trees_fit_their_announced_size() {
         reader.walk(b"b", same).unwrap();
         assert_eq!(left.len(), 0);
     }
+}
+
+#[test]
+#[ignore = "long: needs 1 GiB of memory"]
+fn a_node_larger_than_256_mib_is_read() {
+    const BYTES: usize = 257 << 20;
+    let mut value = vec![0; BYTES];
+    (value[0], value[BYTES - 1]) = (1, 2);
+    let file = bolt(&[(b"b", vec![(b"a".to_vec(), vec![3]), (b"b".to_vec(), value)])]);
+    let mut found = Vec::new();
+    let each = &mut |_, value: bytes::Bytes| {
+        found.push((value.len(), value[0], value[value.len() - 1]));
+        Ok(())
+    };
+    Reader::open(Cursor::new(file)).unwrap().walk(b"b", each).unwrap();
+    assert_eq!(found, [(1, 3, 3), (BYTES, 1, 2)]);
 }
 
 fn lived() -> (Engine, Vec<u8>) {

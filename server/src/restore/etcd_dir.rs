@@ -76,7 +76,7 @@ impl EtcdDir {
         self.write_members(&engine)?;
         let mut state = State::open(engine.clone());
         state.set_watched(false);
-        let replayed = replay(&mut state, &self.contents.alarms, &self.wal)?;
+        let replayed = replay(&mut state, &self.contents, &self.wal)?;
         let Point { index, term, revision, compacted, .. } =
             Point::of_view(&engine.view()).expect("every entry was applied in full");
         engine.flush();

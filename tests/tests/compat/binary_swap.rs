@@ -229,3 +229,32 @@ fn killed_clusters_of_older_releases_convert_under_their_old_flags() -> Result<(
     }
     Ok(())
 }
+
+#[test]
+#[ignore = "long: downloads etcd 3.4"]
+fn a_transaction_that_only_older_releases_permit_is_not_dropped() -> Result<()> {
+    let (mut cluster, etcd) = (etcd_cluster(1)?, super::applications::install("etcd-3.4")?);
+    let database = cluster.members[0].data_dir.join("member/snap/db");
+    cluster.members[0].program = Some(etcd);
+    cluster.start_members(&[0])?;
+    populate(&cluster)?;
+    ctl(&cluster, 0, "role grant-permission w write blind")?;
+    stop(&mut cluster, 0)?;
+    let before = fs::read(&database)?;
+    cluster.start_members(&[0])?;
+    let arguments = ["txn", "--user=u:p", "--dial-timeout=30s", "--command-timeout=30s"];
+    let printed = Bare::new(cluster.members[0].client).run(&arguments, "\nput blind 1 --prev-kv\n\n\n")?;
+    ensure!(printed.success, "{printed:?}");
+    cluster.kill(0)?;
+    fs::write(&database, before)?;
+    cluster.kind = Kind::Conclave;
+    assert_refused(&cluster, "some etcd releases permit and others deny")?;
+
+    cluster.start_members(&[0])?;
+    ctl(&cluster, 0, "put any 1")?;
+    stop(&mut cluster, 0)?;
+    cluster.members[0].program = None;
+    cluster.start_members(&[0])?;
+    assert_eq!(ctl(&cluster, 0, "get blind")?, "blind\n1\n");
+    Ok(())
+}

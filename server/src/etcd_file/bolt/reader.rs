@@ -12,8 +12,10 @@ use crate::etcd_file::Unfit;
 
 /// A branch has two children at least, and no file has 2^40 pages.
 const MAX_DEPTH: usize = 40;
-/// bbolt splits nodes with more than four elements, and values are assumed to be at most 32 MiB.
-const MAX_NODE_BYTES: u64 = 256 << 20;
+/// How much of a node is read at once. This covers the most element headers that a node can have.
+const BUFFERED_BYTES: u64 = 2 << 20;
+/// Twice the largest request. It keeps a corrupt length from exhausting memory.
+const MAX_ELEMENT_BYTES: usize = 1 << 30;
 /// etcd has ten.
 const MAX_BUCKETS: usize = 1_000;
 
@@ -32,6 +34,13 @@ struct Meta {
     root: Bytes,
     pages: u64,
     transaction: u64,
+}
+
+/// A page with its overflow pages. Keys and values beyond `buffered` are read one at a time.
+struct Node {
+    buffered: Bytes,
+    offset: u64,
+    length: u64,
 }
 
 fn damaged(what: impl Into<String>) -> Unfit {
@@ -103,7 +112,7 @@ impl<R: Read + Seek> Reader<R> {
     fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), Unfit> {
         self.budget = self.meta.pages;
         let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
-            0 => bucket.slice(HEAD..),
+            0 => Node { buffered: bucket.slice(HEAD..), offset: 0, length: (bucket.len() - HEAD) as u64 },
             number => self.page(number)?,
         };
         let mut last = None;
@@ -114,37 +123,44 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Reads a page with its overflow pages.
-    fn page(&mut self, number: u64) -> Result<Bytes, Unfit> {
+    fn page(&mut self, number: u64) -> Result<Node, Unfit> {
         let wrong = || damaged(format!("page {number} is at an invalid position"));
         let Meta { page_bytes, pages, .. } = self.meta;
         let left = pages.checked_sub(number).ok_or_else(wrong)?;
         let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
         let spans = u64::from((&page[12..]).get_u32_le()) + 1;
-        if (&page[..]).get_u64_le() != number || spans > left.min(self.budget).min(MAX_NODE_BYTES / page_bytes) {
+        if (&page[..]).get_u64_le() != number || spans > left.min(self.budget) {
             return Err(wrong());
         }
         self.budget -= spans;
-        if spans == 1 { Ok(page) } else { bytes_at(&mut self.source, number * page_bytes, spans * page_bytes) }
+        let (offset, length) = (number * page_bytes, spans * page_bytes);
+        let buffered = if spans == 1 { page } else { bytes_at(&mut self.source, offset, length.min(BUFFERED_BYTES))? };
+        Ok(Node { buffered, offset, length })
     }
 
-    fn node(&mut self, page: &Bytes, depth: usize, each: &mut Each<'_>) -> Result<(), Unfit> {
-        let part = |at: usize, length: usize| {
-            let end = at.checked_add(length).filter(|end| *end <= page.len());
-            end.map(|end| page.slice(at..end)).ok_or_else(|| damaged("an element lies outside its page"))
-        };
-        let mut head = part(8, 4)?;
+    fn part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, Unfit> {
+        match at.checked_add(length).filter(|end| *end as u64 <= node.length) {
+            None => Err(damaged("an element lies outside its page")),
+            Some(end) if end <= node.buffered.len() => Ok(node.buffered.slice(at..end)),
+            Some(_) if length > MAX_ELEMENT_BYTES => Err(Unfit::Newer(format!("a record of {length} bytes"))),
+            Some(_) => bytes_at(&mut self.source, node.offset + at as u64, length as u64),
+        }
+    }
+
+    fn node(&mut self, page: &Node, depth: usize, each: &mut Each<'_>) -> Result<(), Unfit> {
+        let mut head = self.part(page, 8, 4)?;
         let (kind, count) = (head.get_u16_le(), usize::from(head.get_u16_le()));
         if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
             return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
         for at in (1..=count).map(|place| place * HEAD) {
-            let mut element = part(at, HEAD)?;
+            let mut element = self.part(page, at, HEAD)?;
             if kind == BRANCH {
                 let child = self.page((&element[8..]).get_u64_le())?;
                 self.node(&child, depth + 1, each)?;
             } else {
                 let [_, to, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
-                each(part(at + to, key)?, part(at + to + key, value)?)?;
+                each(self.part(page, at + to, key)?, self.part(page, at + to + key, value)?)?;
             }
         }
         Ok(())
