@@ -22,7 +22,7 @@ pub const TARGETS: &[Target] = &[
     ("keys", engine::fuzzing::keys),
     ("log", node::log::fuzzing::log),
     ("messages", node::tests::fuzzing::messages),
-    ("requests", api::fuzzing::requests),
+    ("requests", crate::transport::fuzzing::requests),
     ("rights", auth::fuzzing::rights),
     ("tokens", api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),

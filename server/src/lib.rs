@@ -35,6 +35,7 @@ pub mod snapshot;
 pub mod state;
 pub mod tls;
 pub mod traces;
+pub mod transport;
 pub mod types;
 pub mod unary;
 pub mod version;

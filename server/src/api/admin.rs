@@ -11,7 +11,7 @@ use conclave_proto::conclave::{
     raft::v1::{MemberReplace, command::Kind},
 };
 
-use super::{Api, cluster, frame, metadata::Metadata, status::Status};
+use super::{Api, cluster, codec, metadata::Metadata, status::Status};
 use crate::{
     error::Error,
     members,
@@ -26,7 +26,7 @@ use crate::{
 const LOOK: Duration = Duration::from_millis(10);
 
 pub(super) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::ProgressRequest = frame::decode(message)?;
+    let _: pb::ProgressRequest = codec::decode(message)?;
     let progress = api.handle.progress()?;
     let of = |member: &MemberProgress| pb::MemberProgress {
         id: member.id.0,
@@ -43,22 +43,22 @@ pub(super) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         commit_index: progress.commit.0,
         members: progress.members.iter().map(of).collect(),
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 pub(super) fn can_remove(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::CanRemoveRequest = frame::decode(message)?;
+    let request: pb::CanRemoveRequest = codec::decode(message)?;
     Ok(verdict(api, api.handle.progress()?.can_remove(MemberId(request.id))))
 }
 
 pub(super) fn can_stop(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::CanStopRequest = frame::decode(message)?;
+    let request: pb::CanStopRequest = codec::decode(message)?;
     Ok(verdict(api, api.handle.progress()?.can_stop(MemberId(request.id))))
 }
 
 fn verdict(api: &Api, advice: Advice) -> Bytes {
     let count = |count| u32::try_from(count).unwrap_or(u32::MAX);
-    frame::encode(&pb::Verdict {
+    codec::encode(&pb::Verdict {
         header: Some(api.current_header()),
         allowed: advice.against.is_none(),
         reason: advice.against.unwrap_or_default(),
@@ -69,7 +69,7 @@ fn verdict(api: &Api, advice: Advice) -> Bytes {
 
 /// Responds once the old voter is removed. The replacement continues if the client cancels.
 pub(super) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::ReplaceRequest = frame::decode(message)?;
+    let request: pb::ReplaceRequest = codec::decode(message)?;
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
     cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
     let mut left = api.limits.election_timeout.as_millis() * 10 / LOOK.as_millis();
@@ -82,11 +82,11 @@ pub(super) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
         tokio::time::sleep(LOOK).await;
     };
     let response = pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::listed(members) };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 pub(super) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::InfoRequest = frame::decode(message)?;
+    let _: pb::InfoRequest = codec::decode(message)?;
     let (status, size) = (api.handle.status(), api.handle.size());
     let position = api.handle.read_view().position;
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -106,18 +106,18 @@ pub(super) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         learner: status.learner,
         draining: api.handle.is_draining(),
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 pub(super) async fn drain(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::DrainRequest = frame::decode(message)?;
+    let request: pb::DrainRequest = codec::decode(message)?;
     api.handle.drain(request.undo).await;
     let leader = api.handle.status().leader.map_or(0, |leader| leader.0);
-    Ok(frame::encode(&pb::DrainResponse { header: Some(api.current_header()), leader }))
+    Ok(codec::encode(&pb::DrainResponse { header: Some(api.current_header()), leader }))
 }
 
 pub(super) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::CertificatesRequest = frame::decode(message)?;
+    let _: pb::CertificatesRequest = codec::decode(message)?;
     let one = |loaded: Loaded| pb::Certificate {
         door: loaded.door.to_owned(),
         file: loaded.certificate.file.display().to_string(),
@@ -128,5 +128,5 @@ pub(super) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         trouble: loaded.trouble,
     };
     let certificates = api.certificates.loaded().into_iter().map(one).collect();
-    Ok(frame::encode(&pb::CertificatesResponse { header: Some(api.current_header()), certificates }))
+    Ok(codec::encode(&pb::CertificatesResponse { header: Some(api.current_header()), certificates }))
 }

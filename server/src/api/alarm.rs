@@ -6,7 +6,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
 
-use super::{Api, frame, kv::answered, metadata::Metadata, status::Status};
+use super::{Api, codec, kv::answered, metadata::Metadata, status::Status};
 use crate::{
     alarm::{self, Alarm, Kind},
     error::Code,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub(super) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::AlarmRequest = frame::decode(message)?;
+    let request: pb::AlarmRequest = codec::decode(message)?;
     let raised = match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Get) => return list(api, &metadata, Kind(request.alarm)).await,
         Ok(AlarmAction::Activate) => true,
@@ -41,7 +41,7 @@ async fn list(api: &Api, metadata: &Metadata, kind: Kind) -> Result<Bytes, Statu
             .map(|Alarm { kind, member: MemberId(id) }| pb::AlarmMember { member_id: id, alarm: kind.0 })
             .collect(),
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 /// Formats an alarm as etcd does in the errors of a Status response.

@@ -11,7 +11,7 @@ use conclave_proto::{
     etcdserverpb as pb,
 };
 
-use super::{Api, Method, frame, metadata::Metadata, status::Status, tokens};
+use super::{Api, Method, codec, metadata::Metadata, status::Status, tokens};
 use crate::{
     auth::{self, ROOT},
     error::{Code, Error},
@@ -31,9 +31,9 @@ const TRIES: usize = 5;
 /// Decodes a request, proposes it as a command, and responds with a header.
 macro_rules! change {
     ($api:expr, $metadata:expr, $message:expr, $response:ident, $command:expr) => {{
-        let command = $command(frame::decode($message)?);
+        let command = $command(codec::decode($message)?);
         let header = Some(propose($api, $metadata, command).await?);
-        Ok(frame::encode(&pb::$response { header }))
+        Ok(codec::encode(&pb::$response { header }))
     }};
 }
 
@@ -103,18 +103,18 @@ async fn revoke_permission(api: &Api, message: Bytes, metadata: Metadata) -> Res
 }
 
 async fn user_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::AuthUserAddRequest = frame::decode(message)?;
+    let request: pb::AuthUserAddRequest = codec::decode(message)?;
     let no_password = request.options.is_some_and(|options| options.no_password);
     let password_hash = if no_password { Bytes::new() } else { api.passwords.hash(request.password).await? };
     let command = Kind::UserAdd(UserAdd { name: request.name, no_password, password_hash });
     let header = Some(propose(api, metadata, command).await?);
-    Ok(frame::encode(&pb::AuthUserAddResponse { header }))
+    Ok(codec::encode(&pb::AuthUserAddResponse { header }))
 }
 
 /// As in etcd, a request may give a hash instead of a password. With neither, the user can no longer log in by
 /// password.
 async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::AuthUserChangePasswordRequest = frame::decode(message)?;
+    let request: pb::AuthUserChangePasswordRequest = codec::decode(message)?;
     let password_hash = if request.password.is_empty() {
         let decoded = base64::engine::general_purpose::STANDARD.decode(request.hashed_password);
         Bytes::from(decoded.map_err(|_| NO_PASSWORD)?)
@@ -123,13 +123,13 @@ async fn user_change_password(api: &Api, message: Bytes, metadata: Metadata) -> 
     };
     let command = Kind::UserPassword(UserPassword { name: request.name, password_hash });
     let header = Some(propose(api, metadata, command).await?);
-    Ok(frame::encode(&pb::AuthUserChangePasswordResponse { header }))
+    Ok(codec::encode(&pb::AuthUserChangePasswordResponse { header }))
 }
 
 /// Checks a password against a linearizable view and issues a token. The check is repeated if the password changes
 /// before the token is applied.
 async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::AuthenticateRequest = frame::decode(message)?;
+    let request: pb::AuthenticateRequest = codec::decode(message)?;
     for _ in 0..TRIES {
         let view = api.handle.linearizable().await?;
         let status = auth::status(&view.view);
@@ -146,7 +146,7 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         if let Some(jwt) = &api.jwt {
             let token = jwt.sign(&request.name, status.revision).ok_or(VERIFY_ONLY)?;
             let header = Some(api.header(view.position.revision, api.handle.status().term));
-            return Ok(frame::encode(&pb::AuthenticateResponse { header, token }));
+            return Ok(codec::encode(&pb::AuthenticateResponse { header, token }));
         }
         let (random, hash) = tokens::draw();
         let command = Authenticate {
@@ -157,7 +157,7 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         match api.handle.propose(Kind::Authenticate(command), Bytes::new()).await {
             Ok(Answer { reply: Reply::Authenticated(index), revision, term }) => {
                 let header = Some(api.header(revision, term));
-                return Ok(frame::encode(&pb::AuthenticateResponse { header, token: tokens::whole(&random, index) }));
+                return Ok(codec::encode(&pb::AuthenticateResponse { header, token: tokens::whole(&random, index) }));
             }
             Ok(_) => unreachable!("apply answers who showed a password with a token's index"),
             Err(Error::AuthOldRevision) => {}
@@ -168,24 +168,24 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 }
 
 async fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::AuthStatusRequest = frame::decode(message)?;
+    let _: pb::AuthStatusRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;
     let status = auth::status(&view.view);
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let response = pb::AuthStatusResponse { header, enabled: status.enabled, auth_revision: status.revision };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 async fn user_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::AuthUserGetRequest = frame::decode(message)?;
+    let request: pb::AuthUserGetRequest = codec::decode(message)?;
     let view = api.reading(&metadata, false, &Request::User(&request.name)).await?;
     let user = auth::user(&view.view, &request.name).ok_or(Error::UserNotFound)?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
-    Ok(frame::encode(&pb::AuthUserGetResponse { header, roles: user.roles }))
+    Ok(codec::encode(&pb::AuthUserGetResponse { header, roles: user.roles }))
 }
 
 async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::AuthRoleGetRequest = frame::decode(message)?;
+    let request: pb::AuthRoleGetRequest = codec::decode(message)?;
     let view = api.reading(&metadata, false, &Request::Role(&request.role)).await?;
     let mut perm = auth::role(&view.view, &request.role).ok_or(Error::RoleNotFound)?;
     if request.role == ROOT {
@@ -194,21 +194,21 @@ async fn role_get(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes
         perm = vec![Permission { perm_type, key: Bytes::new(), range_end: Bytes::from_static(&[0]) }];
     }
     let header = Some(api.header(view.position.revision, api.handle.status().term));
-    Ok(frame::encode(&pb::AuthRoleGetResponse { header, perm }))
+    Ok(codec::encode(&pb::AuthRoleGetResponse { header, perm }))
 }
 
 async fn user_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let _: pb::AuthUserListRequest = frame::decode(message)?;
+    let _: pb::AuthUserListRequest = codec::decode(message)?;
     let view = api.reading(&metadata, false, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let users = api.readers.run(move || auth::users(&view.view)).await?;
-    Ok(frame::encode(&pb::AuthUserListResponse { header, users }))
+    Ok(codec::encode(&pb::AuthUserListResponse { header, users }))
 }
 
 async fn role_list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let _: pb::AuthRoleListRequest = frame::decode(message)?;
+    let _: pb::AuthRoleListRequest = codec::decode(message)?;
     let view = api.reading(&metadata, false, &Request::Root).await?;
     let header = Some(api.header(view.position.revision, api.handle.status().term));
     let roles = api.readers.run(move || auth::roles(&view.view)).await?;
-    Ok(frame::encode(&pb::AuthRoleListResponse { header, roles }))
+    Ok(codec::encode(&pb::AuthRoleListResponse { header, roles }))
 }

@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     Api, Method,
-    frame::{self, Framed},
+    codec::{self, Encoded},
     status::Status,
 };
 use crate::{
@@ -104,9 +104,14 @@ impl Api {
     }
 
     /// Every unary response passes here. It stays charged to the budget and to its connection until the client has read it.
-    pub(super) fn charge_reply(&self, method: Method, mut reply: Framed, backlog: &Backlog) -> Result<Framed, Status> {
+    pub(super) fn charge_reply(
+        &self,
+        method: Method,
+        mut reply: Encoded,
+        backlog: &Backlog,
+    ) -> Result<Encoded, Status> {
         if !reply.is_charged() && reply.len() > UNCHARGED_BYTES {
-            frame::check_length(reply.len() - frame::PREFIX)?;
+            codec::check_length(reply.len())?;
             let charge = self.memory.charge(Pool::Replies, reply.len()).map_err(|exhausted| match method {
                 Method::Put | Method::DeleteRange | Method::Txn => applied_without_reply(exhausted),
                 _ => exhausted.into(),

@@ -1,4 +1,5 @@
-//! Dispatches HTTP/2 requests to method handlers, making the same checks as grpc-go in the same order.
+//! The pipeline that every call passes through: grpc-go's checks in grpc-go's order, metrics, audit, authorization,
+//! the method's handler and the memory budget.
 
 use std::{
     pin::{Pin, pin},
@@ -7,21 +8,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
+use futures::Stream;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
 use super::{
-    Api, Appetite, Body, Method, Shape, admin, alarm,
+    Api, Appetite, Method, admin, alarm,
     audit::{Origin, Record},
-    auth,
-    body::Outgoing,
-    cluster, downgrade, election, frame,
-    frame::{Framed, Messages},
-    health, kv, lease, lock, locks, maintenance,
+    auth, cluster,
+    codec::{self, Encoded},
+    counting, downgrade, election, health, kv, lease, lineage, lock, locks, maintenance,
     metadata::{self, Metadata, Tally},
-    method, quotas, range,
-    range::LargeRange,
+    method, quotas,
+    range::{self, LargeRange},
     range_stream, session, snapshot,
     status::Status,
+    streams::{Outgoing, Requests, Responses},
     watch,
 };
 use crate::{
@@ -29,8 +30,6 @@ use crate::{
     node::BackupFormat,
     tls,
 };
-
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Returns whether the content type is gRPC. Any subtype is accepted and treated as protobuf.
 #[must_use]
@@ -48,33 +47,9 @@ pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
 }
 
-/// Builds an `Unavailable` response, which makes the client try another member.
-#[must_use]
-pub fn unavailable(why: &str) -> Response<Body> {
-    refusal(&Status::with(Code::Unavailable, format!("conclave: {why}")))
-}
-
-/// Builds the response for a failed call.
-#[must_use]
-pub fn refusal(status: &Status) -> Response<Body> {
-    refuse(StatusCode::OK, status)
-}
-
-/// Builds a unary response from an encoded message.
-#[must_use]
-pub fn answer(message: &Bytes) -> Response<Body> {
-    reply_with(Body::unary(Framed::from(frame::in_frame(message))))
-}
-
-/// Builds a streaming response. `body` must frame its messages and end with trailers.
-#[must_use]
-pub fn stream(body: Body) -> Response<Body> {
-    reply_with(body)
-}
-
 /// The response to a unary call.
 pub(super) enum Reply {
-    Whole(Framed),
+    Whole(Encoded),
     /// One message that is read from the store while it is sent.
     Large(Box<LargeRange>),
 }
@@ -85,67 +60,125 @@ impl From<Bytes> for Reply {
     }
 }
 
-impl Api {
-    /// Handles any request routed to gRPC, valid or not. `appetite` tracks the connection's in-flight writes.
-    pub async fn call<B>(self: Rc<Self>, request: Request<B>, appetite: Option<Appetite>) -> Response<Body>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin + 'static,
-    {
-        let (parts, body) = request.into_parts();
-        let (method, deadline) = match admit(&parts) {
-            Ok(admitted) => admitted,
-            Err((http, status)) => return refuse(http, &status),
-        };
-        let record = Record::begin(&self, method, &parts);
-        let span = self
+/// A call that has passed the checks of its metadata. It counts as cancelled if it is dropped before it ends.
+pub struct Call {
+    api: Rc<Api>,
+    method: Method,
+    metadata: Metadata,
+    connection: Appetite,
+    /// `None` once a streamed response has taken it over.
+    tally: Option<Tally>,
+}
+
+impl Call {
+    /// Starts a call that [`admit`] accepted.
+    ///
+    /// # Errors
+    /// Fails if the metadata is invalid, or if this member cannot serve the method now.
+    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: Appetite) -> Result<Self, Status> {
+        let record = Record::begin(&api, method, parts);
+        let span = api
             .traces
             .as_ref()
-            .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(&parts)));
-        super::counting::record_start(&self.calls, method, &parts.headers);
-        let mut body = super::counting::CountedBody::new(body, &self.calls, method);
-        let mut tally = Tally::start(&self.calls, method, record.clone(), span);
-        let connection = appetite.clone().unwrap_or_default();
-        let metadata = match self.welcome(method, &parts, record) {
-            Ok(metadata) => Metadata { appetite, ..metadata },
-            Err(status) => {
-                tally.end(Err(&status));
-                if method.shape() == Shape::Unary {
-                    frame::pass_over(&mut body).await;
-                }
-                return refuse(StatusCode::OK, &status);
-            }
-        };
-        let encoding = frame::encoding(&parts.headers);
-        let streaming = method.shape() != Shape::Unary;
-        let messages =
-            Messages::new(body, self.max_message_bytes(), encoding, streaming).charged_to(&self, &connection);
-        let out = || Outgoing::new(&self.memory, connection.backlog());
-        if !streaming {
-            let work = pin!(self.unary(method, messages, metadata));
-            let reply = match within(deadline, work).await {
-                Ok(Reply::Whole(reply)) => self.charge_reply(method, reply, connection.backlog()),
-                Ok(Reply::Large(range)) => {
-                    let api = Rc::clone(&self);
-                    return reply_with(Body::streamed(tally, out(), |out| async move { range.send(&api, &out).await }));
-                }
-                Err(status) => Err(status),
-            };
-            return match reply {
-                Ok(reply) => {
-                    tally.sent(reply.len());
-                    tally.end(Ok(()));
-                    reply_with(Body::unary(reply))
-                }
-                Err(status) => {
-                    tally.end(Err(&status));
-                    refuse(StatusCode::OK, &status)
-                }
-            };
-        }
-        let response = reply_with(Rc::clone(&self).stream(method, messages, metadata, deadline, tally, out()));
-        if method == Method::AdminArchive { super::lineage::attach(&self, response).await } else { response }
+            .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(parts)));
+        counting::record_start(&api.calls, method, &parts.headers);
+        let mut tally = Tally::start(&api.calls, method, record.clone(), span);
+        let mut metadata = api.welcome(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
+        metadata.appetite = Some(connection.clone());
+        Ok(Self { api, method, metadata, connection, tally: Some(tally) })
     }
 
+    /// Runs a unary method, once. The caller applies the deadline ([`within`]), which also covers receiving the request.
+    ///
+    /// # Errors
+    /// Returns the status with which the call ended.
+    pub async fn unary(&mut self, message: Bytes) -> Result<Responses, Status> {
+        let reply = self.dispatch(message).await;
+        reply.and_then(|reply| self.respond(reply)).inspect_err(|status| self.fail(status))
+    }
+
+    async fn dispatch(&mut self, message: Bytes) -> Result<Reply, Status> {
+        let (api, mut metadata) = (&self.api, std::mem::take(&mut self.metadata));
+        counting::record_request(&api.calls, self.method, message.len());
+        if let Some(record) = &metadata.record {
+            record.heard(&message);
+        }
+        api.enter(self.method, &mut metadata).await?;
+        match self.method {
+            Method::Range => range::range(api, message, metadata).await,
+            Method::Put => kv::put(api, message, metadata).await.map(Reply::from),
+            Method::DeleteRange => kv::delete_range(api, message, metadata).await.map(Reply::from),
+            Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Whole),
+            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Whole),
+            Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Whole),
+            // Boxed, so that rare methods do not enlarge the future of frequent ones.
+            rare => Box::pin(api.rare(rare, message, metadata)).await.map(Reply::from),
+        }
+    }
+
+    fn respond(&mut self, reply: Reply) -> Result<Responses, Status> {
+        let out = || Outgoing::new(&self.api.memory, self.connection.backlog());
+        let reply = match reply {
+            Reply::Whole(reply) => self.api.charge_reply(self.method, reply, self.connection.backlog())?,
+            Reply::Large(range) => {
+                let api = Rc::clone(&self.api);
+                return Ok(Responses::run(self.tally.take(), out(), |out| async move { range.send(&api, &out).await }));
+            }
+        };
+        if let Some(tally) = &mut self.tally {
+            tally.sent(reply.len());
+            tally.end(Ok(()));
+        }
+        Ok(match reply.into_small() {
+            Ok(message) => Responses::from(message),
+            Err(reply) => Responses::run(None, out(), |out| async move {
+                out.send_encoded(reply).await;
+                Ok(())
+            }),
+        })
+    }
+
+    /// Records that the call failed, unless it has already ended.
+    pub fn fail(&mut self, status: &Status) {
+        if let Some(tally) = &mut self.tally {
+            tally.end(Err(status));
+        }
+    }
+
+    /// Returns the metadata to send before the first response of a stream.
+    pub async fn response_metadata(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        if self.method == Method::AdminArchive
+            && let Some(lineage) = lineage::header(&self.api).await
+        {
+            headers.insert(lineage::LINEAGE_HEADER, lineage);
+        }
+        headers
+    }
+
+    /// Runs a streaming method. Its handler advances only while the responses are polled.
+    #[must_use]
+    pub fn stream(
+        self,
+        requests: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+        deadline: Option<Duration>,
+    ) -> Responses {
+        let Self { api, method, metadata, connection, tally } = self;
+        let requests = Requests::new(requests, &api.calls, method);
+        Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
+            let stopping = stopping(api.signals.clone(), metadata.require_leader);
+            let work = pin!(api.stream(method, requests, metadata, &out));
+            tokio::select! {
+                biased;
+                outcome = within(deadline, work) => outcome,
+                status = stopping => Err(status),
+                status = api.diverged() => Err(status),
+            }
+        })
+    }
+}
+
+impl Api {
     /// Runs the checks that etcd's interceptors make before a handler.
     fn welcome(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
         let certified = parts.extensions.get().and_then(tls::Shown::user).map(str::to_owned);
@@ -157,7 +190,7 @@ impl Api {
         if let Some(encoding) = parts.headers.get("grpc-encoding")
             && !matches!(encoding.as_bytes(), b"" | b"identity" | b"gzip")
         {
-            return Err(frame::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
+            return Err(codec::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
         }
         let status = self.handle.status();
         // A learner allows serializable reads, so Range is checked after decoding.
@@ -176,34 +209,6 @@ impl Api {
             return Err(Error::NoLeader.into());
         }
         Ok(metadata)
-    }
-
-    async fn unary<B>(
-        self: &Rc<Self>,
-        method: Method,
-        mut messages: Messages<B>,
-        mut metadata: Metadata,
-    ) -> Result<Reply, Status>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        let message = messages.only().await?;
-        self.calls.received(message.len());
-        self.calls.methods[method as usize].messages_received.add(1);
-        if let Some(record) = &metadata.record {
-            record.heard(&message);
-        }
-        self.enter(method, &mut metadata).await?;
-        match method {
-            Method::Range => range::range(self, message, metadata).await,
-            Method::Put => kv::put(self, message, metadata).await.map(Reply::from),
-            Method::DeleteRange => kv::delete_range(self, message, metadata).await.map(Reply::from),
-            Method::Txn => kv::txn(self, message, metadata).await.map(Reply::Whole),
-            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(self, message, metadata)).await.map(Reply::Whole),
-            Method::LeaseLeases => Box::pin(lease::leases(self, message, metadata)).await.map(Reply::Whole),
-            // Boxed, so that rare methods do not enlarge the future of frequent ones.
-            rare => Box::pin(self.rare(rare, message, metadata)).await.map(Reply::from),
-        }
     }
 
     async fn rare(self: &Rc<Self>, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
@@ -248,43 +253,27 @@ impl Api {
         }
     }
 
-    fn stream<B>(
-        self: Rc<Self>,
+    async fn stream(
+        self: &Rc<Self>,
         method: Method,
-        messages: Messages<B>,
+        messages: Requests,
         mut metadata: Metadata,
-        deadline: Option<Duration>,
-        tally: Tally,
-        out: Outgoing,
-    ) -> Body
-    where
-        B: http_body::Body<Data = Bytes> + Unpin + 'static,
-    {
-        Body::streamed(tally, out, |out| async move {
-            let stopping = stopping(self.signals.clone(), metadata.require_leader);
-            let work = pin!(async {
-                self.enter(method, &mut metadata).await?;
-                match method {
-                    Method::Watch => watch::watch(&self, messages, &metadata, &out, watch::of_etcd).await,
-                    Method::WatchMany => watch::watch(&self, messages, &metadata, &out, watch::of_many).await,
-                    Method::LeaseKeepAlive => lease::keep_alive(&self, messages, &metadata, &out).await,
-                    Method::SessionHold => session::hold(&self, messages, &metadata, &out).await,
-                    Method::RangeStream => range_stream::range_stream(&self, messages, &metadata, &out).await,
-                    Method::Snapshot => snapshot::stream(&self, BackupFormat::Etcd, messages, &out).await,
-                    Method::AdminArchive => snapshot::stream(&self, BackupFormat::Archive, messages, &out).await,
-                    Method::Observe => election::observe(&self, messages, &metadata, &out).await,
-                    Method::Reflection | Method::ReflectionAlpha => super::reflection::serve(messages, &out).await,
-                    Method::HealthWatch => health::watch(&self, messages, &out).await,
-                    other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),
-                }
-            });
-            tokio::select! {
-                biased;
-                outcome = within(deadline, work) => outcome,
-                status = stopping => Err(status),
-                status = self.diverged() => Err(status),
-            }
-        })
+        out: &Outgoing,
+    ) -> Result<(), Status> {
+        self.enter(method, &mut metadata).await?;
+        match method {
+            Method::Watch => watch::watch(self, messages, &metadata, out, watch::of_etcd).await,
+            Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::of_many).await,
+            Method::LeaseKeepAlive => lease::keep_alive(self, messages, &metadata, out).await,
+            Method::SessionHold => session::hold(self, messages, &metadata, out).await,
+            Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,
+            Method::Snapshot => snapshot::stream(self, BackupFormat::Etcd, messages, out).await,
+            Method::AdminArchive => snapshot::stream(self, BackupFormat::Archive, messages, out).await,
+            Method::Observe => election::observe(self, messages, &metadata, out).await,
+            Method::Reflection | Method::ReflectionAlpha => super::reflection::serve(messages, out).await,
+            Method::HealthWatch => health::watch(self, messages, out).await,
+            other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),
+        }
     }
 }
 
@@ -301,7 +290,10 @@ async fn stopping(signals: super::Signals, require_leader: bool) -> Status {
 
 /// Runs `work` with an optional deadline. The caller pins it, because passing it by value would duplicate its space in
 /// the enclosing future.
-async fn within<T>(
+///
+/// # Errors
+/// Returns the error of `work`, or `DeadlineExceeded`.
+pub async fn within<T>(
     deadline: Option<Duration>,
     work: Pin<&mut impl Future<Output = Result<T, Status>>>,
 ) -> Result<T, Status> {
@@ -314,10 +306,11 @@ async fn within<T>(
     }
 }
 
-type Refusal = (StatusCode, Status);
-
-/// grpc-go's checks of a request's headers, with the HTTP status that goes with each.
-fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), Refusal> {
+/// Checks a request's headers as grpc-go does, and returns its method and timeout.
+///
+/// # Errors
+/// Returns the HTTP status and the gRPC status of the first check that fails.
+pub fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, Status)> {
     if !is_grpc(&parts.headers) {
         let given = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(given));
@@ -338,18 +331,4 @@ fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), Refusal> {
     }
     let method = method::lookup(parts.uri.path()).map_err(|status| (StatusCode::OK, status))?;
     Ok((method, deadline))
-}
-
-pub(super) fn reply_with(body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
-    response
-}
-
-/// Builds a trailers-only response, whose status is in its headers.
-fn refuse(http: StatusCode, status: &Status) -> Response<Body> {
-    let mut response = reply_with(Body::empty());
-    *response.status_mut() = http;
-    status.write(response.headers_mut());
-    response
 }

@@ -12,7 +12,7 @@ use conclave_proto::{
     etcdserverpb as pb,
 };
 
-use super::{Api, frame, metadata::Metadata, status::Status};
+use super::{Api, codec, metadata::Metadata, status::Status};
 use crate::{
     config::Endpoint,
     error::Error,
@@ -26,14 +26,14 @@ use crate::{
 const HEALTHY: Duration = Duration::from_secs(5);
 
 pub(super) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::MemberListRequest = frame::decode(message)?;
+    let request: pb::MemberListRequest = codec::decode(message)?;
     wait_until_listed(api).await;
     let view = if request.linearizable { api.handle.linearizable().await? } else { api.handle.read_view() };
     let response = pb::MemberListResponse {
         header: header(api, api.handle.status().term),
         members: listed(members::all(&view.view)),
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 /// Waits up to two seconds for a new member to publish its name and client URLs. etcd serves only after that, and
@@ -49,7 +49,7 @@ async fn wait_until_listed(api: &Api) {
 }
 
 pub(super) async fn member_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::MemberAddRequest = frame::decode(message)?;
+    let request: pb::MemberAddRequest = codec::decode(message)?;
     let peer_urls = urls(&request.peer_ur_ls)?;
     let learner = request.is_learner;
     may_add(api, learner)?;
@@ -65,30 +65,30 @@ pub(super) async fn member_add(api: &Api, message: Bytes, metadata: Metadata) ->
     let (name, client_ur_ls) = (String::new(), Vec::new());
     let member = pb::Member { id: id.0, name, peer_ur_ls: peer_urls, client_ur_ls, is_learner: learner };
     let response = pb::MemberAddResponse { header: header(api, term), member: Some(member), members };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 pub(super) async fn member_remove(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::MemberRemoveRequest = frame::decode(message)?;
+    let request: pb::MemberRemoveRequest = codec::decode(message)?;
     may_remove(api, MemberId(request.id))?;
     let command = MemberRemove { id: request.id, strict: api.limits.strict_reconfiguration };
     let (term, members) = changed(api, metadata, Kind::MemberRemove(command)).await?;
-    Ok(frame::encode(&pb::MemberRemoveResponse { header: header(api, term), members }))
+    Ok(codec::encode(&pb::MemberRemoveResponse { header: header(api, term), members }))
 }
 
 /// Rejects URLs that can never be dialled. etcd accepts any text here, and exits when it cannot dial it.
 pub(super) async fn member_update(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::MemberUpdateRequest = frame::decode(message)?;
+    let request: pb::MemberUpdateRequest = codec::decode(message)?;
     let command = MemberUpdate { id: request.id, peer_urls: urls(&request.peer_ur_ls)? };
     let (term, members) = changed(api, metadata, Kind::MemberUpdate(command)).await?;
-    Ok(frame::encode(&pb::MemberUpdateResponse { header: header(api, term), members }))
+    Ok(codec::encode(&pb::MemberUpdateResponse { header: header(api, term), members }))
 }
 
 pub(super) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::MemberPromoteRequest = frame::decode(message)?;
+    let request: pb::MemberPromoteRequest = codec::decode(message)?;
     let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
     let (term, members) = changed(api, metadata, Kind::MemberPromote(command)).await?;
-    Ok(frame::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
+    Ok(codec::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
 }
 
 /// Proposes a membership change and returns the resulting members.

@@ -8,7 +8,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
 };
 
-use super::{Api, frame, metadata::Metadata, status::Status};
+use super::{Api, codec, metadata::Metadata, status::Status};
 use crate::{
     error::{Code, Error},
     state,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(super) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::DowngradeRequest = frame::decode(message)?;
+    let request: pb::DowngradeRequest = codec::decode(message)?;
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate) => {
             validate(api, &request.version).await?;
@@ -32,7 +32,7 @@ pub(super) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> 
     // etcd omits the patch version here.
     let version = format!("{major}.{minor}");
     let response = pb::DowngradeResponse { header: Some(api.current_header()), version };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 async fn validate(api: &Api, version: &str) -> Result<Version, Status> {

@@ -13,65 +13,56 @@ use conclave_proto::{
 };
 
 use super::{
-    Api,
-    body::Outgoing,
-    frame::{self, Messages},
+    Api, codec,
     line::{self, For, Wish},
     lookout::{Lookout, Of},
     metadata::Metadata,
     place::{self, Place, patiently, raw},
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::{error::Error, mvcc::KeyRange, types::Revision};
 
 /// As in etcd, success does not imply that the key still exists. A candidate whose lease expired while waiting finds
 /// out when it proclaims.
 pub(super) async fn campaign(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let CampaignRequest { name, lease, value } = frame::decode(message)?;
+    let CampaignRequest { name, lease, value } = codec::decode(message)?;
     let who = place::begin(api, who, &name).await.map_err(raw)?;
     let wish = Wish { name: name.clone(), lease, value, of: For::Office, left: Vec::new(), client_cleans_up: false };
     let turn = line::stand(api, who, wish).await?;
     let Place { key, revision, lease, .. } = turn.place;
     let leader = LeaderKey { name, key, rev: revision.0, lease };
-    Ok(frame::encode(&CampaignResponse { header: Some(turn.entered), leader: Some(leader) }))
+    Ok(codec::encode(&CampaignResponse { header: Some(turn.entered), leader: Some(leader) }))
 }
 
 pub(super) async fn proclaim(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let request: ProclaimRequest = frame::decode(message)?;
+    let request: ProclaimRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
     let place = Place::resumed(api, &who, leader).await?;
     let header = place.proclaim(api, &who, request.value).await.map_err(raw)?;
-    Ok(frame::encode(&ProclaimResponse { header: Some(header) }))
+    Ok(codec::encode(&ProclaimResponse { header: Some(header) }))
 }
 
 /// Succeeds even if the caller is no longer the leader.
 pub(super) async fn resign(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let request: ResignRequest = frame::decode(message)?;
+    let request: ResignRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
     let header = place::resign(api, &who, &leader.key, Revision(leader.rev)).await.map_err(raw)?;
-    Ok(frame::encode(&ResignResponse { header: Some(header) }))
+    Ok(codec::encode(&ResignResponse { header: Some(header) }))
 }
 
 pub(super) async fn leader(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let request: LeaderRequest = frame::decode(message)?;
+    let request: LeaderRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await.map_err(raw)?;
     let header = api.header(view.position.revision, api.handle.status().term);
     let kv = place::head(api, &who, view, &request.name).await.map_err(raw)?.ok_or(Error::ElectionNoLeader)?;
-    Ok(frame::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
+    Ok(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
 }
 
 /// Streams each leader and its proclamations in order. A slow client may miss superseded values, but never the newest.
-pub(super) async fn observe<B>(
-    api: &Api,
-    mut messages: Messages<B>,
-    who: &Metadata,
-    out: &Outgoing,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(super) async fn observe(api: &Api, mut messages: Requests, who: &Metadata, out: &Outgoing) -> Result<(), Status> {
     let message = messages.next().await?.ok_or(Status::new(crate::error::Code::Internal, "EOF"))?;
-    let request: LeaderRequest = frame::decode_streamed(message)?;
+    let request: LeaderRequest = codec::decode_streamed(message)?;
     let who = &place::begin(api, who.clone(), &request.name).await.map_err(raw)?;
     loop {
         let (header, kv) = elected(api, who, &request.name).await.map_err(raw)?;
@@ -88,7 +79,7 @@ where
 }
 
 async fn tell(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
-    out.send(frame::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
+    out.send(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
 }
 
 /// Returns the current leader, or waits for the first one.

@@ -10,7 +10,7 @@ use prost::{
 };
 
 use super::{
-    frame::{self, Framed},
+    codec::{self, Encoded},
     status::Status,
 };
 use crate::{
@@ -25,9 +25,8 @@ const PIECE: usize = 64 * 1024;
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS: usize = 128;
 
-/// Bytes reserved before the message for the gRPC prefix and, in a stream, the wrapping field's tag and length. These
-/// are known only at the end.
-const RESERVE: usize = frame::PREFIX + 1 + 5;
+/// Bytes reserved for the tag and length of the field that wraps a streamed response. The length is known only at the end.
+const RESERVE: usize = 1 + 5;
 
 // Tags: field number and wire type, from rpc.proto and kv.proto.
 const RESPONSE_HEADER: u8 = 1 << 3 | 2;
@@ -168,24 +167,20 @@ impl<'m> RangeReply<'m> {
         self.full_bytes + self.buffer.len() - RESERVE
     }
 
-    /// Returns the framed RangeResponse.
-    pub(super) fn finish(mut self) -> Result<Framed, Status> {
-        let length = self.check_size()?;
-        let first = self.first();
-        first.advance(RESERVE - frame::PREFIX);
-        write_prefix(first, length);
-        Ok(self.freeze())
+    /// Returns the RangeResponse.
+    pub(super) fn finish(self) -> Result<Encoded, Status> {
+        self.check_size()?;
+        Ok(self.finish_part())
     }
 
-    /// Returns the response wrapped in a framed RangeStreamResponse.
-    pub(super) fn finish_streamed(mut self) -> Result<Framed, Status> {
+    /// Returns the response wrapped in a RangeStreamResponse.
+    pub(super) fn finish_streamed(mut self) -> Result<Encoded, Status> {
         let inner = self.check_size()?;
         let wrapper = 1 + encoded_len_varint(inner as u64);
         let first = self.first();
-        first.advance(RESERVE - frame::PREFIX - wrapper);
-        write_prefix(first, wrapper + inner);
-        first[frame::PREFIX] = STREAM_RANGE_RESPONSE;
-        encode_varint(inner as u64, &mut &mut first[frame::PREFIX + 1..]);
+        first.advance(RESERVE - wrapper);
+        first[0] = STREAM_RANGE_RESPONSE;
+        encode_varint(inner as u64, &mut &mut first[1..]);
         Ok(self.freeze())
     }
 
@@ -194,27 +189,27 @@ impl<'m> RangeReply<'m> {
     }
 
     /// The fields alone, as a part of a longer message.
-    pub(super) fn finish_part(mut self) -> Framed {
+    pub(super) fn finish_part(mut self) -> Encoded {
         self.first().advance(RESERVE);
         self.freeze()
     }
 
-    fn freeze(mut self) -> Framed {
+    fn freeze(mut self) -> Encoded {
         if let Some(charge) = &mut self.charge {
             charge.set(self.full_capacity + self.buffer.capacity());
         }
         let pieces = match self.first {
-            None => Framed::from(self.buffer.freeze()),
+            None => Encoded::from(self.buffer.freeze()),
             Some(first) => {
                 self.full.push(self.buffer.freeze());
-                Framed::new(first.freeze(), self.full)
+                Encoded::new(first.freeze(), self.full)
             }
         };
         pieces.with(self.charge)
     }
 
     fn check_size(&self) -> Result<usize, Status> {
-        frame::check_length(self.len()).map(|()| self.len())
+        codec::check_length(self.len()).map(|()| self.len())
     }
 }
 
@@ -230,11 +225,6 @@ fn key_value_len(version: VersionRef<'_>) -> usize {
 
 fn delimited_len(length: usize) -> usize {
     1 + encoded_len_varint(length as u64) + length
-}
-
-fn write_prefix(buffer: &mut BytesMut, length: usize) {
-    let length = u32::try_from(length).expect("check_size keeps messages below 2 GiB");
-    buffer[1..frame::PREFIX].copy_from_slice(&length.to_be_bytes());
 }
 
 fn bytes_len(bytes: &[u8]) -> usize {

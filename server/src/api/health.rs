@@ -11,7 +11,11 @@ use conclave_proto::grpc::health::v1::{
 
 use tokio::sync::watch::Sender;
 
-use super::{Api, body::Outgoing, frame, frame::Messages, status::Status};
+use super::{
+    Api, codec,
+    status::Status,
+    streams::{Outgoing, Requests},
+};
 use crate::error::Code;
 
 /// Counts, across all runtimes, the calls that mark the server as not serving. Holds `None` if the feature gate is off.
@@ -46,7 +50,7 @@ impl Drop for Away {
 }
 
 pub(super) fn check(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: HealthCheckRequest = frame::decode(message)?;
+    let request: HealthCheckRequest = codec::decode(message)?;
     if !request.service.is_empty() {
         return Err(Status::new(Code::NotFound, "unknown service"));
     }
@@ -54,17 +58,14 @@ pub(super) fn check(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 }
 
 pub(super) fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: HealthListRequest = frame::decode(message)?;
+    let _: HealthListRequest = codec::decode(message)?;
     let serving = HealthCheckResponse { status: api.busy.status() as i32 };
-    Ok(frame::encode(&HealthListResponse { statuses: [(String::new(), serving)].into() }))
+    Ok(codec::encode(&HealthListResponse { statuses: [(String::new(), serving)].into() }))
 }
 
 /// Sends the status immediately and on each change, until the member stops.
-pub(super) async fn watch<B>(api: &Api, mut messages: Messages<B>, out: &Outgoing) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
-    let request: HealthCheckRequest = frame::decode_streamed(messages.only().await?)?;
+pub(super) async fn watch(api: &Api, mut messages: Requests, out: &Outgoing) -> Result<(), Status> {
+    let request: HealthCheckRequest = codec::decode_streamed(messages.only().await?)?;
     let Some(busy) = api.busy.0.as_ref().filter(|_| request.service.is_empty()) else {
         let known = request.service.is_empty();
         out.send(response(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown })).await;
@@ -80,5 +81,5 @@ where
 }
 
 fn response(status: ServingStatus) -> Bytes {
-    frame::encode(&HealthCheckResponse { status: status as i32 })
+    codec::encode(&HealthCheckResponse { status: status as i32 })
 }

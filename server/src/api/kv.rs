@@ -11,7 +11,7 @@ use conclave_proto::{
 
 use super::{
     Api,
-    frame::{self, Framed},
+    codec::{self, Encoded},
     metadata::Metadata,
     range::Effort,
     status::Status,
@@ -43,14 +43,14 @@ pub(super) use headed;
 
 macro_rules! answered {
     ($api:expr, $answer:expr, $variant:ident) => {
-        $crate::api::frame::encode(&$crate::api::kv::headed!($api, $answer, $variant))
+        $crate::api::codec::encode(&$crate::api::kv::headed!($api, $answer, $variant))
     };
 }
 pub(super) use answered;
 
 pub(super) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
-    let request: pb::PutRequest = frame::decode(message)?;
+    let request: pb::PutRequest = codec::decode(message)?;
     state::check_put(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Put(&request)).await?;
@@ -61,7 +61,7 @@ pub(super) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result
 
 pub(super) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
-    let PutNumberedRequest { prefix, value, lease } = frame::decode(message)?;
+    let PutNumberedRequest { prefix, value, lease } = codec::decode(message)?;
     let put = pb::PutRequest { key: prefix.clone(), value, lease, ..Default::default() };
     state::check_put(&put)?;
     api.check_size(size)?;
@@ -71,12 +71,12 @@ pub(super) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) 
     let reply = headed!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
     // A deduplicated retry returns the original revision.
     let revision = Revision(reply.header.as_ref().map_or(0, |header| header.revision));
-    Ok(frame::encode(&PutNumberedResponse { header: reply.header, key: state::numbered(&prefix, revision) }))
+    Ok(codec::encode(&PutNumberedResponse { header: reply.header, key: state::numbered(&prefix, revision) }))
 }
 
 pub(super) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
-    let request: pb::DeleteRangeRequest = frame::decode(message)?;
+    let request: pb::DeleteRangeRequest = codec::decode(message)?;
     state::check_delete_range(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
@@ -85,10 +85,10 @@ pub(super) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
     Ok(answered!(api, answer, DeleteRange))
 }
 
-pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
+pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
     let size = message.len();
     super::wire_count::check_txn(&message, api.limits.max_txn_all_ops)?;
-    let request: pb::TxnRequest = frame::decode(message)?;
+    let request: pb::TxnRequest = codec::decode(message)?;
     state::check_txn(&request, api.limits.max_txn_ops)?;
     state::check_nesting(&request, api.limits.max_txn_all_ops, api.limits.max_txn_depth)?;
     if state::is_read_only(&request) {
@@ -102,14 +102,14 @@ pub(super) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     if let Some(record) = &metadata.record {
         record.succeeded(response.succeeded);
     }
-    Ok(frame::encode(&response).into())
+    Ok(codec::encode(&response).into())
 }
 
-async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> Result<Framed, Status> {
+async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> Result<Encoded, Status> {
     let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
     let term = api.handle.status().term;
     let header = Some(api.header(view.position.revision, term));
-    let encode = move |response| Framed::from(frame::encode(&pb::TxnResponse { header, ..response }));
+    let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
     let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, INLINE_TXN_BYTES);
     match effort(&request, &view).at_once(&view, read) {
         None | Some(Err(Error::TxnReplyTooLarge)) => {}
@@ -131,7 +131,7 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
                 Err(Error::TxnReplyTooLarge) => {}
                 response => {
                     let reply = encode(response?);
-                    frame::check_length(reply.len())?;
+                    codec::check_length(reply.len())?;
                     charge.set(reply.len());
                     return Ok(reply.with(Some(charge)));
                 }
@@ -163,7 +163,7 @@ fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
 /// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.
 /// All reads and hashes reflect it from then on; space is reclaimed in the background and affects no response.
 pub(super) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::CompactionRequest = frame::decode(message)?;
+    let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
     let answer = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
     Ok(answered!(api, answer, Compact))

@@ -16,13 +16,12 @@ use conclave_proto::{
 
 use super::{
     Api,
-    body::Outgoing,
     budget::BuildError,
-    frame,
-    frame::{Framed, Messages},
+    codec::{self, Encoded},
     kv::headed,
     metadata::Metadata,
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::{
     error::Error,
@@ -37,9 +36,9 @@ use crate::{
 const MAX_RENEWALS: usize = 256;
 
 pub(super) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::LeaseGrantRequest = frame::decode(message)?;
+    let request: pb::LeaseGrantRequest = codec::decode(message)?;
     let _portion = metadata.portion(api, 0)?;
-    Ok(frame::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
+    Ok(codec::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
 }
 
 /// Grants a lease for a client that supplied none.
@@ -96,8 +95,8 @@ fn choose_id() -> i64 {
 }
 
 pub(super) async fn revoke(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let request: pb::LeaseRevokeRequest = frame::decode(message)?;
-    Ok(frame::encode(&end(api, &metadata, LeaseId(request.id)).await?))
+    let request: pb::LeaseRevokeRequest = codec::decode(message)?;
+    Ok(codec::encode(&end(api, &metadata, LeaseId(request.id)).await?))
 }
 
 /// Revokes a lease and deletes its keys.
@@ -108,8 +107,8 @@ pub(super) async fn end(api: &Api, who: &Metadata, id: LeaseId) -> Result<pb::Le
     Ok(headed!(api, answer, LeaseRevoke))
 }
 
-pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
-    let request: pb::LeaseTimeToLiveRequest = frame::decode(message)?;
+pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
+    let request: pb::LeaseTimeToLiveRequest = codec::decode(message)?;
     let id = LeaseId(request.id);
     let asked = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
     api.permit(&metadata, &asked).await?;
@@ -129,7 +128,7 @@ pub(super) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) 
             return api.build(0, move |memory| with_keys(response.clone(), &view, memory)).await;
         }
     }
-    Ok(frame::encode(&response).into())
+    Ok(codec::encode(&response).into())
 }
 
 /// Adds the lease's keys, and charges them and their encoded copy as they are read.
@@ -137,7 +136,7 @@ fn with_keys(
     mut response: pb::LeaseTimeToLiveResponse,
     view: &ReadView,
     memory: &Budget,
-) -> Result<Framed, BuildError> {
+) -> Result<Encoded, BuildError> {
     const KEYS_PER_READ: usize = 32;
     let (mut charge, mut from) = (memory.empty(Pool::Replies), Vec::new());
     loop {
@@ -148,14 +147,14 @@ fn with_keys(
             .grow_to(charge.bytes() + 2 * keys.iter().map(|(_, key)| size_of::<Bytes>() + key.len()).sum::<usize>())?;
         response.keys.extend(keys.into_iter().map(|(_, key)| key));
     }
-    let reply = frame::encode(&response);
-    frame::check_length(reply.len())?;
+    let reply = codec::encode(&response);
+    codec::check_length(reply.len())?;
     charge.set(reply.len());
-    Ok(Framed::from(reply).with(Some(charge)))
+    Ok(Encoded::from(reply).with(Some(charge)))
 }
 
-pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Framed, Status> {
-    let _: pb::LeaseLeasesRequest = frame::decode(message)?;
+pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
+    let _: pb::LeaseLeasesRequest = codec::decode(message)?;
     let caller = api.permit(&metadata, &Request::AnyUser).await?;
     let view = api.handle.linearizable().await?;
     if view.guarded {
@@ -171,10 +170,10 @@ pub(super) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
         let by_time = handle.leases_by_time().unwrap_or_default();
         let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
-        let reply = frame::encode(&pb::LeaseLeasesResponse { header, leases });
-        frame::check_length(reply.len())?;
+        let reply = codec::encode(&pb::LeaseLeasesResponse { header, leases });
+        codec::check_length(reply.len())?;
         let charge = memory.charge(Pool::Replies, reply.len())?;
-        Ok(Framed::from(reply).with(Some(charge)))
+        Ok(Encoded::from(reply).with(Some(charge)))
     })
     .await
 }
@@ -189,15 +188,12 @@ fn in_order(by_time: Vec<LeaseId>, mut there: BTreeSet<LeaseId>) -> Vec<LeaseId>
 
 /// Responds to renewals in order until the client closes the stream. Renewals that arrive together are batched, because
 /// a client renews all its leases on one stream and each query costs a quorum round.
-pub(super) async fn keep_alive<B>(
+pub(super) async fn keep_alive(
     api: &Api,
-    mut messages: Messages<B>,
+    mut messages: Requests,
     metadata: &Metadata,
     out: &Outgoing,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+) -> Result<(), Status> {
     while let Some(message) = messages.next().await? {
         let mut ids = vec![requested(message)?];
         let mut end = Ok(());
@@ -230,7 +226,7 @@ where
             api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
             // A TTL of 0 means that the lease does not exist.
             let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
-            out.send(frame::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;
+            out.send(codec::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;
         }
         end?;
     }
@@ -238,7 +234,7 @@ where
 }
 
 fn requested(message: Bytes) -> Result<i64, Status> {
-    let request: pb::LeaseKeepAliveRequest = frame::decode_streamed(message)?;
+    let request: pb::LeaseKeepAliveRequest = codec::decode_streamed(message)?;
     Ok(request.id)
 }
 

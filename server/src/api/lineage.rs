@@ -6,10 +6,10 @@
 
 use std::path::Path;
 
-use http::{HeaderValue, Response};
+use http::HeaderValue;
 use ring::digest::{SHA256, digest};
 
-use super::{Api, Body};
+use super::Api;
 use crate::node::{
     datadir::{KnownPeers, read_identity},
     log::RealIo,
@@ -20,13 +20,10 @@ pub const LINEAGE_HEADER: &str = "conclave-lineage";
 /// Keeps the header below the 8 KiB that gRPC clients accept by default.
 const MAX_FINGERPRINTS: usize = 256;
 
-/// Adds [`LINEAGE_HEADER`]. A member that cannot read its identity files still serves the snapshot, without the header.
-pub(super) async fn attach(api: &Api, mut response: Response<Body>) -> Response<Body> {
+/// Returns the value of [`LINEAGE_HEADER`]. A member that cannot read its identity files serves the snapshot without it.
+pub(super) async fn header(api: &Api) -> Option<HeaderValue> {
     let data_dir = api.data_dir.clone();
-    if let Ok(Some(lineage)) = api.readers.run(move || read(&data_dir)).await {
-        response.headers_mut().insert(LINEAGE_HEADER, lineage);
-    }
-    response
+    api.readers.run(move || read(&data_dir)).await.ok()?
 }
 
 fn read(data_dir: &Path) -> Option<HeaderValue> {

@@ -10,7 +10,7 @@ use conclave_proto::{
 };
 
 use super::{
-    Api, frame,
+    Api, codec,
     kv::headed,
     line::{self, For, Wish},
     metadata::Metadata,
@@ -20,7 +20,7 @@ use super::{
 use crate::state::{self, Request};
 
 pub(super) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let request: LockRequest = frame::decode(message)?;
+    let request: LockRequest = codec::decode(message)?;
     let who = place::begin(api, who, &request.name).await.map_err(raw)?;
     let wish = Wish {
         name: request.name,
@@ -31,16 +31,16 @@ pub(super) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result
         client_cleans_up: false,
     };
     let turn = line::stand(api, who, wish).await?;
-    Ok(frame::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
+    Ok(codec::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
 }
 
 /// Deletes the key without checking its holder or that it is a lock, as etcd does.
 pub(super) async fn unlock(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let request: UnlockRequest = frame::decode(message)?;
+    let request: UnlockRequest = codec::decode(message)?;
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
     state::check_delete_range(&delete).map_err(raw)?;
     let caller = api.permit(&who, &Request::DeleteRange(&delete)).await.map_err(raw)?;
     let command = command::Kind::DeleteRange(delete);
     let answer = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(raw)?;
-    Ok(frame::encode(&UnlockResponse { header: headed!(api, answer, DeleteRange).header }))
+    Ok(codec::encode(&UnlockResponse { header: headed!(api, answer, DeleteRange).header }))
 }

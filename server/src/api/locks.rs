@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_proto::conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 
 use super::{
-    Api, frame,
+    Api, codec,
     line::{self, For, Wish},
     metadata::Metadata,
     place,
@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(super) async fn acquire(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let AcquireRequest { name, session, place: number, value, holders, shared, now, left } = frame::decode(message)?;
+    let AcquireRequest { name, session, place: number, value, holders, shared, now, left } = codec::decode(message)?;
     if session == 0 {
         return Err(Error::LeaseNotFound.into());
     }
@@ -38,11 +38,11 @@ pub(super) async fn acquire(api: &Rc<Api>, message: Bytes, who: Metadata) -> Res
     };
     let turn = line::stand(api, who, wish).await?;
     let token = turn.place.revision.0;
-    Ok(frame::encode(&AcquireResponse { header: Some(turn.reached), key: turn.place.key, token }))
+    Ok(codec::encode(&AcquireResponse { header: Some(turn.reached), key: turn.place.key, token }))
 }
 
 pub(super) async fn release(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let left: ReleaseRequest = frame::decode(message)?;
+    let left: ReleaseRequest = codec::decode(message)?;
     let reply = place::release(api, &who, &left).await?;
-    Ok(frame::encode(&ReleaseResponse { header: reply.header, released: reply.succeeded }))
+    Ok(codec::encode(&ReleaseResponse { header: reply.header, released: reply.succeeded }))
 }

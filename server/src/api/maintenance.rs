@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 
-use super::{Api, alarm, frame, status::Status};
+use super::{Api, alarm, codec, status::Status};
 use crate::{
     mvcc, state,
     types::{MemberId, Revision},
@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::StatusRequest = frame::decode(message)?;
+    let _: pb::StatusRequest = codec::decode(message)?;
     let status = api.handle.status();
     let size = api.handle.logical_size();
     let mut errors = Vec::new();
@@ -41,18 +41,18 @@ pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
             target_version: agreed.downgrade.map_or(String::new(), |version| version.to_string()),
         }),
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 /// The transfer continues even if the client's deadline expires.
 pub(super) async fn move_leader(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::MoveLeaderRequest = frame::decode(message)?;
+    let request: pb::MoveLeaderRequest = codec::decode(message)?;
     api.handle.move_leader(MemberId(request.target_id)).await?;
-    Ok(frame::encode(&pb::MoveLeaderResponse::default()))
+    Ok(codec::encode(&pb::MoveLeaderResponse::default()))
 }
 
 pub(super) async fn hash_kv(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: pb::HashKvRequest = frame::decode(message)?;
+    let request: pb::HashKvRequest = codec::decode(message)?;
     let revision = Revision(request.revision);
     let published = api.handle.published().clone();
     let recorded = api.handle.compaction_hashes();
@@ -67,21 +67,21 @@ pub(super) async fn hash_kv(api: &Api, message: Bytes) -> Result<Bytes, Status> 
         compact_revision: hash.compacted.0,
         hash_revision: hash.revision.0,
     };
-    Ok(frame::encode(&response))
+    Ok(codec::encode(&response))
 }
 
 pub(super) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::HashRequest = frame::decode(message)?;
+    let _: pb::HashRequest = codec::decode(message)?;
     let published = api.handle.published().clone();
     let (hash, current) = api.readers.run(move || state::hash(&published)).await??;
     let header = api.header(current, api.handle.status().term);
-    Ok(frame::encode(&pb::HashResponse { header: Some(header), hash }))
+    Ok(codec::encode(&pb::HashResponse { header: Some(header), hash }))
 }
 
 /// Reclaims space sooner than the store would by itself. Clients are served meanwhile.
 pub(super) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::DefragmentRequest = frame::decode(message)?;
+    let _: pb::DefragmentRequest = codec::decode(message)?;
     let _away = api.busy.begin();
     api.handle.defragment().await?;
-    Ok(frame::encode(&pb::DefragmentResponse::default()))
+    Ok(codec::encode(&pb::DefragmentResponse::default()))
 }

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue};
 use super::{
     Api, Method, Shape,
     audit::Record,
-    counting::{self, MessageScanner},
+    counting,
     fairness::{Appetite, Portion},
     status::Status,
 };
@@ -150,7 +150,6 @@ pub(super) struct Tally {
     method: Method,
     began: Instant,
     open: bool,
-    scanner: MessageScanner,
     record: Option<Rc<Record>>,
     span: Option<Span>,
 }
@@ -158,27 +157,18 @@ pub(super) struct Tally {
 impl Tally {
     pub(super) fn start(calls: &Arc<Calls>, method: Method, record: Option<Rc<Record>>, span: Option<Span>) -> Self {
         calls.started(method as usize);
-        Self {
-            calls: Arc::clone(calls),
-            method,
-            began: Instant::now(),
-            open: true,
-            scanner: MessageScanner::default(),
-            record,
-            span,
-        }
+        Self { calls: Arc::clone(calls), method, began: Instant::now(), open: true, record, span }
     }
 
-    /// Counts a response that is sent as one message.
+    /// Counts a response message.
     pub(super) fn sent(&self, bytes: usize) {
-        self.calls.sent(bytes);
+        self.calls.sent(counting::PREFIX_BYTES + bytes);
         self.calls.methods[self.method as usize].messages_sent.add(1);
     }
 
-    /// Counts a chunk of a response stream.
-    pub(super) fn streamed(&mut self, chunk: &[u8]) {
-        self.calls.sent(chunk.len());
-        self.calls.methods[self.method as usize].messages_sent.add(self.scanner.count(chunk));
+    /// Counts a further chunk of a message.
+    pub(super) fn sent_chunk(&self, bytes: usize) {
+        self.calls.sent(bytes);
     }
 
     pub(super) fn end(&mut self, outcome: Result<(), &Status>) {

@@ -1,4 +1,4 @@
-//! Implements etcd's v3 services over Conclave's own gRPC framing.
+//! Implements etcd's v3 services and Conclave's own, independently of the transport.
 //!
 //! Each runtime has one [`Api`]. Its status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It
 //! holds no store state, and uses only [`crate::node::Handle`] and its views.
@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - No client input causes a panic or unbounded buffering. Messages are limited to `max_request_bytes` plus 512 KiB,
-//!   and a stream handler runs only while flow control accepts its output (`tests::framing::random_bytes_do_not_panic`, `oversized_messages_are_rejected`).
+//!   and a stream handler runs only while flow control accepts its output.
 //! - A linearizable call reads a view taken after the call arrived (`Handle::linearizable`).
 //! - Potentially long reads run on the bounded pool of [`readers`], never on a runtime, and their results fit the
 //!   memory [`budget`]. This includes short reads that hit a long run of deleted keys (process test `calm`).
@@ -18,17 +18,16 @@
 //!   (`services::streams_end_with_the_right_status`).
 //!
 //! # Request path
-//! [`call`] makes grpc-go's checks (method, content type, timeout, path), reads the metadata and the message
-//! ([`frame`]), authorizes it ([`door`]), and dispatches it to its service. A unary handler returns one framed message.
-//! A stream handler runs inside its response [`body`], without a task of its own.
+//! Every call passes through one pipeline. [`admit`] makes grpc-go's checks (content type, timeout, method, path), and
+//! [`Call`] reads the metadata, records the call, authorizes it ([`door`]), runs its handler and charges the response.
+//! A stream handler runs inside its [`Responses`], without a task of its own.
 //!
 //! # Locks
 //! [`lock`], [`locks`] and [`election`] write a waiter key ([`place`]) into the same wait queue ([`line`]) that etcd's
 //! client library uses. [`lines`] watches each queue ([`lookout`]) and wakes the next waiter. A [`session`] keeps the
 //! key while its client is alive.
 //!
-//! HTTP endpoints are in `http`, event delivery in `watch`, request semantics in `state` and `mvcc`, and listeners in
-//! `server`.
+//! gRPC framing is in `transport`, event delivery in `watch`, and request semantics in `state` and `mvcc`.
 //!
 //! References: `docs/etcd-compatibility.md`; gRPC's `PROTOCOL-HTTP2.md`; etcd `server/etcdserver/api/v3rpc`.
 
@@ -37,20 +36,18 @@ mod alarm;
 mod attempt;
 mod audit;
 mod auth;
-mod body;
 mod budget;
 mod call;
 mod check_rights;
 mod cluster;
+mod codec;
 mod counting;
 mod door;
 mod downgrade;
 mod election;
 mod encode;
 mod fairness;
-mod frame;
 mod health;
-mod incoming;
 mod jwt;
 mod kv;
 mod lease;
@@ -78,6 +75,7 @@ mod shares;
 mod snapshot;
 mod stall;
 mod status;
+mod streams;
 mod tokens;
 mod watch;
 mod wire_count;
@@ -91,14 +89,12 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 pub use audit::{Audit, Origin};
-pub use body::Body;
 pub use budget::RequestCharge;
-pub use call::{answer, is_grpc, is_watch, refusal, stream, unavailable};
+pub use call::{Call, admit, is_grpc, is_watch, within};
 pub use check_rights::{CHECKS_PREFIX, check_publisher, checked_record};
+pub use codec::{decode, decode_streamed, no_decompressor};
 pub use fairness::Appetite;
-pub use frame::{Messages, decode, decode_streamed, encode as framed, encoding, in_frame, put_prefix};
 pub use health::Busy;
-pub use incoming::Incoming;
 pub use jwt::Jwt;
 pub use line::seats;
 pub use lineage::LINEAGE_HEADER;
@@ -110,6 +106,7 @@ pub use readers::Readers;
 pub use shares::Shares;
 pub use stall::stalled;
 pub use status::{Status, ok_trailers};
+pub use streams::{Part, Responses};
 
 use conclave_proto::etcdserverpb as pb;
 use tokio::sync::{Semaphore, watch::Receiver};

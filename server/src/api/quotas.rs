@@ -6,11 +6,11 @@ use conclave_proto::conclave::{
     raft::v1::{QuotaCount, QuotaSet, command::Kind},
 };
 
-use super::{Api, frame, metadata::Metadata, status::Status};
+use super::{Api, codec, metadata::Metadata, status::Status};
 use crate::quotas::{self, Quota};
 
 pub(super) async fn set(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let pb::SetQuotaRequest { quota, remove } = frame::decode(message)?;
+    let pb::SetQuotaRequest { quota, remove } = codec::decode(message)?;
     let pb::Quota { prefix, max_keys: keys, max_bytes: bytes, max_writes: writes, .. } = quota.unwrap_or_default();
     let set = QuotaSet { prefix: prefix.clone(), keys, bytes, writes, remove };
     api.handle.propose_for(who.caller.clone(), Kind::QuotaSet(set), who.idempotency).await?;
@@ -25,14 +25,14 @@ pub(super) async fn set(api: &Api, message: Bytes, who: Metadata) -> Result<Byte
         }
     };
     let quota = quota.map(|quota| shown(prefix, quota));
-    Ok(frame::encode(&pb::SetQuotaResponse { header: Some(api.current_header()), quota }))
+    Ok(codec::encode(&pb::SetQuotaResponse { header: Some(api.current_header()), quota }))
 }
 
 pub(super) async fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let _: pb::QuotasRequest = frame::decode(message)?;
+    let _: pb::QuotasRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;
     let quotas = quotas::all(&view.view).into_iter().map(|(prefix, quota)| shown(prefix, quota)).collect();
-    Ok(frame::encode(&pb::QuotasResponse { header: Some(api.current_header()), quotas }))
+    Ok(codec::encode(&pb::QuotasResponse { header: Some(api.current_header()), quotas }))
 }
 
 fn shown(prefix: Bytes, quota: Quota) -> pb::Quota {

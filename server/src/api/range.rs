@@ -2,20 +2,20 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 use prost::Message;
 
 use super::{
     Api,
-    body::Outgoing,
     budget::BuildError,
     call::Reply,
+    codec::{self, Encoded},
     encode::{self, RangeReply},
-    frame::{self, Framed},
     metadata::Metadata,
     range_cursor::{Next, RangeCursor, ViewGuard},
     status::Status,
+    streams::Outgoing,
 };
 use crate::{
     error::Error,
@@ -35,7 +35,7 @@ const MEASURE_BYTES: usize = 4 << 20;
 const INLINE_LIMIT: usize = 1000;
 
 pub(super) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
-    let request: pb::RangeRequest = frame::decode(message)?;
+    let request: pb::RangeRequest = codec::decode(message)?;
     state::check_range(&request)?;
     let status = api.handle.status();
     if status.learner && !request.serializable {
@@ -79,7 +79,8 @@ async fn read_long(api: &Api, view: Arc<ReadView>, query: Query, header: pb::Res
 
 /// A response that is read twice: once for the length that gRPC sends first, and then in chunks as the client takes them.
 pub(super) struct LargeRange {
-    /// The gRPC prefix and the response header.
+    length: usize,
+    /// The encoded response header.
     head: Bytes,
     cursor: RangeCursor,
     _view: ViewGuard,
@@ -104,18 +105,16 @@ impl LargeRange {
             });
             let (bytes, next) = slice.await?;
             length += bytes;
-            frame::check_length(length)?;
+            codec::check_length(length)?;
             match next {
                 Next::More(next) => cursor = *next,
                 Next::Done(summary) => break summary,
             }
         };
         length += pb::RangeResponse { header: Some(header), kvs: Vec::new(), more, count }.encoded_len();
-        frame::check_length(length)?;
-        let mut head = BytesMut::new();
-        frame::put_prefix(&mut head, length);
-        pb::RangeResponse { header: Some(header), ..Default::default() }.encode_raw(&mut head);
-        Ok(Self { head: head.freeze(), cursor: start, _view: guard })
+        codec::check_length(length)?;
+        let head = codec::encode(&pb::RangeResponse { header: Some(header), ..Default::default() });
+        Ok(Self { length, head, cursor: start, _view: guard })
     }
 
     pub(super) async fn send(&self, api: &Api, out: &Outgoing) -> Result<(), Status> {
@@ -133,9 +132,9 @@ impl LargeRange {
             let (chunk, next) = chunk.await?;
             // Only now, so that a failure of the first chunk does not leave half a message.
             if let Some(head) = head.take() {
-                out.send(head).await;
+                out.start(self.length, head).await;
             }
-            out.send_framed(chunk).await;
+            out.send_chunks(chunk).await;
             let Next::More(next) = next else { return Ok(()) };
             cursor = *next;
             out.flush().await;
@@ -181,7 +180,7 @@ fn read(
     query: &Query,
     header: &pb::ResponseHeader,
     mut reply: RangeReply<'_>,
-) -> Result<Framed, BuildError> {
+) -> Result<Encoded, BuildError> {
     reply.header(header);
     let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut reply);
     let summary = mvcc::read_past(published, view, query.revision, read)?.ok_or_else(|| reply.exhausted())?;

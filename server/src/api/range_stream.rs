@@ -2,18 +2,17 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 
 use super::{
     Api,
-    body::Outgoing,
     budget::BuildError,
+    codec::{self, Encoded},
     encode::{self, RangeReply},
-    frame::{self, Framed, Messages},
     metadata::Metadata,
     range_cursor::{Next, RangeCursor},
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::{
     memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
@@ -24,16 +23,13 @@ use crate::{
 /// Keys in the first chunk (etcd's `initialStreamChunkLimit`). Every chunk also ends at a byte count.
 const FIRST_CHUNK: usize = 10;
 
-pub(super) async fn range_stream<B>(
+pub(super) async fn range_stream(
     api: &Api,
-    mut messages: Messages<B>,
+    mut messages: Requests,
     metadata: &Metadata,
     out: &Outgoing,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
-    let request: pb::RangeRequest = frame::decode_streamed(messages.only().await?)?;
+) -> Result<(), Status> {
+    let request: pb::RangeRequest = codec::decode_streamed(messages.only().await?)?;
     state::check_range_stream(&request)?;
     let asked = Request::Range { key: &request.key, range_end: &request.range_end };
     let view = api.reading(metadata, request.serializable, &asked).await?;
@@ -46,7 +42,7 @@ where
             Ok(chunks.into_iter().map(|chunk| chunk.pending_in(&backlog)).collect::<Vec<_>>())
         });
         for chunk in chunks.await? {
-            out.send_framed(chunk).await;
+            out.send_encoded(chunk).await;
         }
         return Ok(());
     }
@@ -63,7 +59,7 @@ where
             Ok((chunk.finish_streamed()?.pending_in(&backlog), next))
         });
         let (chunk, next) = chunk.await?;
-        out.send_framed(chunk).await;
+        out.send_encoded(chunk).await;
         let Next::More(next) = next else { return Ok(()) };
         (cursor, max_keys) = (*next, usize::MAX);
         out.flush().await;
@@ -94,7 +90,7 @@ impl<'m> Chunks<'m> {
         view: &ReadView,
         query: &Query,
         header: &pb::ResponseHeader,
-    ) -> Result<Vec<Framed>, BuildError> {
+    ) -> Result<Vec<Encoded>, BuildError> {
         let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut self);
         let Some(summary) = mvcc::read_past(published, view, query.revision, read)? else {
             // The chunks take about as much as the sort.

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
-use bytes::Bytes;
 use conclave_proto::{
     DESCRIPTORS,
     grpc::reflection::v1::{
@@ -14,10 +13,9 @@ use conclave_proto::{
 use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use super::{
-    Method,
-    body::Outgoing,
-    frame::{self, Messages},
+    Method, codec,
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::error::Code;
 
@@ -27,21 +25,18 @@ const MAX_REQUEST_BYTES: usize = 4_096;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors"));
 
-pub(super) async fn serve<B>(mut messages: Messages<B>, out: &Outgoing) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(super) async fn serve(mut messages: Requests, out: &Outgoing) -> Result<(), Status> {
     while let Some(message) = messages.next().await? {
         if message.len() > MAX_REQUEST_BYTES {
             return Err(Status::new(Code::InvalidArgument, "conclave: a reflection request is limited to 4096 bytes"));
         }
-        let request: ServerReflectionRequest = frame::decode_streamed(message)?;
+        let request: ServerReflectionRequest = codec::decode_streamed(message)?;
         let response = request.message_request.as_ref().and_then(respond).unwrap_or_else(|| {
             let error_message = "no such file, symbol or extension".to_owned();
             MessageResponse::ErrorResponse(ErrorResponse { error_code: Code::NotFound as i32, error_message })
         });
         let (valid_host, message_response) = (request.host.clone(), Some(response));
-        out.send(frame::encode(&ServerReflectionResponse {
+        out.send(codec::encode(&ServerReflectionResponse {
             valid_host,
             original_request: Some(request),
             message_response,

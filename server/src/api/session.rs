@@ -7,11 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use conclave_proto::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
 use futures::future::{Fuse, FusedFuture, FutureExt};
 
-use super::{Api, body::Outgoing, frame, frame::Messages, lease, metadata::Metadata, status::Status};
+use super::{
+    Api, codec, lease,
+    metadata::Metadata,
+    status::Status,
+    streams::{Outgoing, Requests},
+};
 use crate::{
     error::{Code, Error},
     session::{Hold, Terms},
@@ -78,25 +82,17 @@ impl Held {
     }
 }
 
-pub(super) async fn hold<B>(
-    api: &Rc<Api>,
-    mut messages: Messages<B>,
-    who: &Metadata,
-    out: &Outgoing,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(super) async fn hold(api: &Rc<Api>, mut messages: Requests, who: &Metadata, out: &Outgoing) -> Result<(), Status> {
     let first = messages.next().await?.ok_or(Error::SessionStream)?;
-    let HoldRequest { request: Some(Request::Open(open)) } = frame::decode_streamed(first)? else {
+    let HoldRequest { request: Some(Request::Open(open)) } = codec::decode_streamed(first)? else {
         return Err(Error::SessionStream.into());
     };
     let mut held = begin(api, who, &open).await?;
     if held.is_over {
-        out.send(frame::encode(&held.over())).await;
+        out.send(codec::encode(&held.over())).await;
         return Ok(());
     }
-    out.send(frame::encode(&held.answer(0))).await;
+    out.send(codec::encode(&held.answer(0))).await;
     let mut renewal = pin!(held.renewal());
     let mut checks = tokio::time::interval(REVOCATION_CHECK);
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -107,9 +103,9 @@ where
             biased;
             message = messages.next() => {
                 let Some(message) = message? else { return Ok(()) };
-                match frame::decode_streamed::<HoldRequest>(message)?.request {
+                match codec::decode_streamed::<HoldRequest>(message)?.request {
                     Some(Request::Beat(beat)) => {
-                        out.send(frame::encode(&held.answer(beat.number))).await;
+                        out.send(codec::encode(&held.answer(beat.number))).await;
                         // Renew only on a heartbeat, because a suspended client may keep its stream open.
                         if renewal.is_terminated() && held.now_ms() >= held.hold.renew_ms() {
                             renewal.set(held.renewal());
@@ -117,7 +113,7 @@ where
                     }
                     Some(Request::Close(_)) => {
                         lease::end(api, who, held.session).await?;
-                        out.send(frame::encode(&held.over())).await;
+                        out.send(codec::encode(&held.over())).await;
                         return Ok(());
                     }
                     Some(Request::Open(_)) | None => return Err(Error::SessionStream.into()),
@@ -127,7 +123,7 @@ where
                 if held.has_lease() {
                     lease_seen = true;
                 } else if lease_seen {
-                    out.send(frame::encode(&held.over())).await;
+                    out.send(codec::encode(&held.over())).await;
                     return Ok(());
                 }
             }
@@ -135,7 +131,7 @@ where
                 match renewed {
                     Ok(Some(ttl_ms)) => held.hold = Hold::renewed(held.hold.terms(), asked_ms, ttl_ms),
                     Ok(None) => {
-                        out.send(frame::encode(&held.over())).await;
+                        out.send(codec::encode(&held.over())).await;
                         return Ok(());
                     }
                     // A cluster that has no leader now may have one at the next beat.

@@ -5,10 +5,9 @@ use bytes::Bytes;
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
 use super::{
-    Api,
-    body::Outgoing,
-    frame::{self, Messages},
+    Api, codec,
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::{
     error::Code,
@@ -19,29 +18,26 @@ use crate::{
     types::LogIndex,
 };
 
-pub(super) async fn stream<B>(
+pub(super) async fn stream(
     api: &Api,
     format: BackupFormat,
-    mut messages: Messages<B>,
+    mut messages: Requests,
     out: &Outgoing,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
-    let _: pb::SnapshotRequest = frame::decode_streamed(messages.only().await?)?;
+) -> Result<(), Status> {
+    let _: pb::SnapshotRequest = codec::decode_streamed(messages.only().await?)?;
     let mut backup = api.handle.backup(format)?;
     // The storage version, as an etcd version number.
     let version = api.handle.agreed().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
     while let Some((blob, remaining_bytes)) = backup.pieces.recv().await {
         let response = pb::SnapshotResponse { header: header.take(), remaining_bytes, blob, version: version.clone() };
-        out.send(frame::encode(&response)).await;
+        out.send(codec::encode(&response)).await;
     }
     Ok(())
 }
 
 pub(super) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
-    let request: admin::LogRequest = frame::decode(message)?;
+    let request: admin::LogRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;
     let (handle, applied) = (api.handle.clone(), view.applied);
     let first = if request.first == 0 { applied } else { LogIndex(request.first) };
@@ -54,7 +50,7 @@ pub(super) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         membership: kind != EntryKind::Normal,
         data,
     };
-    Ok(frame::encode(&admin::LogResponse {
+    Ok(codec::encode(&admin::LogResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
         applied_index: applied.0,
         entries: entries.into_iter().map(entry).collect(),

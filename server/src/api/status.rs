@@ -67,7 +67,7 @@ impl Status {
     }
 
     /// Writes the status into trailers, or into the headers of a reply that has nothing else.
-    pub(super) fn write(&self, headers: &mut HeaderMap) {
+    pub fn write(&self, headers: &mut HeaderMap) {
         headers.insert(GRPC_STATUS, code_value(self.code));
         if !self.text.is_empty() {
             headers.insert(GRPC_MESSAGE, percent_encode(&self.text));

@@ -6,7 +6,7 @@
 
 use std::{mem, sync::Arc, task::Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_proto::{
     conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
@@ -14,11 +14,10 @@ use conclave_proto::{
 
 use super::{
     Api,
-    body::Outgoing,
-    frame,
-    frame::{Framed, Messages},
+    codec::{self, Encoded},
     metadata::Metadata,
     status::Status,
+    streams::{Outgoing, Requests},
 };
 use crate::{
     error::{Code, Error},
@@ -32,12 +31,6 @@ use crate::{
 
 /// Maximum ranges per watcher. Each is matched against every change.
 const MAX_RANGES: usize = 1_000;
-
-/// Frames are batched into chunks of about this size, which saves a measured quarter of the CPU per event.
-const CHUNK: usize = 64 * 1024;
-
-/// A body this large is sent as it is instead of being copied into a chunk: several watchers may share it.
-const COPY_BELOW: usize = 16 * 1024;
 
 /// A stream registered with the hub. Dropping it deregisters it.
 pub(super) struct Stream<'a> {
@@ -79,7 +72,7 @@ pub(super) enum Asked {
 }
 
 pub(super) fn of_etcd(message: Bytes) -> Result<Asked, Status> {
-    let request: pb::WatchRequest = frame::decode_streamed(message)?;
+    let request: pb::WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request_union {
         Some(RequestUnion::CreateRequest(watch)) => Asked::Create { watch, also: Vec::new(), keys_only: false },
         Some(RequestUnion::CancelRequest(cancel)) => Asked::Cancel(cancel.watch_id),
@@ -89,7 +82,7 @@ pub(super) fn of_etcd(message: Bytes) -> Result<Asked, Status> {
 }
 
 pub(super) fn of_many(message: Bytes) -> Result<Asked, Status> {
-    let request: WatchRequest = frame::decode_streamed(message)?;
+    let request: WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request {
         Some(watch_request::Request::Create(WatchCreate { watch, also, keys_only })) => {
             Asked::Create { watch: watch.unwrap_or_default(), also, keys_only }
@@ -107,16 +100,13 @@ enum Step {
     HalfClosed,
 }
 
-pub(super) async fn watch<B>(
+pub(super) async fn watch(
     api: &Api,
-    mut messages: Messages<B>,
+    mut messages: Requests,
     metadata: &Metadata,
     out: &Outgoing,
     read: fn(Bytes) -> Result<Asked, Status>,
-) -> Result<(), Status>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+) -> Result<(), Status> {
     let outbox = Outbox::among(
         api.limits.watch_outbox_bytes,
         metadata.crowd.clone().unwrap_or_default(),
@@ -248,35 +238,34 @@ fn parse(
     }
 }
 
-/// Sends the frames as framed messages, in chunks. The outbox holds their charge until its next take.
+/// Sends one message per frame. The outbox holds their charge until its next take.
 async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoing) -> Result<(), Status> {
-    let waiting: usize = frames.iter().map(|frame| frame::PREFIX + frame.message_len()).sum();
-    let mut left = waiting;
-    let mut chunk = BytesMut::with_capacity(left.min(CHUNK));
+    let mut sent = 0;
     for response in frames.drain(..) {
-        left -= frame::PREFIX + response.message_len();
+        let length = response.message_len();
+        sent += length;
         if let Some(stored) = &response.stored {
-            out.send_charged(mem::take(&mut chunk).freeze()).await;
             Box::pin(send_stored(api, outbox, &response, stored, out)).await?;
-            continue;
-        }
-        frame::put_prefix(&mut chunk, response.message_len());
-        if response.body.len() < COPY_BELOW {
-            response.write(&mut chunk);
+        } else if length <= UNCHARGED_BYTES {
+            out.send_small(encode(&response)).await;
         } else {
-            response.write_id(&mut chunk);
-            out.send_charged(mem::take(&mut chunk).freeze()).await;
+            // A large body is not copied, because several watchers may share it.
+            let mut id = Vec::new();
+            response.write_id(&mut id);
+            out.start(length, id.into()).await;
             out.send_charged(response.body).await;
         }
-        if chunk.len() >= CHUNK - COPY_BELOW {
-            out.send_charged(mem::replace(&mut chunk, BytesMut::with_capacity(left.min(CHUNK))).freeze()).await;
-        }
     }
-    out.send_charged(chunk.freeze()).await;
-    if waiting >= COPY_BELOW {
+    if sent > UNCHARGED_BYTES {
         out.flush().await;
     }
     Ok(())
+}
+
+fn encode(response: &Frame) -> Bytes {
+    let mut message = Vec::with_capacity(response.message_len());
+    response.write(&mut message);
+    message.into()
 }
 
 /// Reads a response's events from the store and sends them, one chunk at a time.
@@ -296,7 +285,7 @@ async fn send_stored(
         let read = api.build(max_bytes, move |memory| {
             let (chunk, next) = events.read(&published, at, max_bytes)?;
             let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
-            Ok((Framed::from(chunk).with(Some(charge)).pending_in(&backlog), next))
+            Ok((Encoded::from(chunk).with(Some(charge)).pending_in(&backlog), next))
         });
         // On this code, clients resume after their last event. The hub then reports a compaction in the usual way.
         let interrupted =
@@ -305,13 +294,10 @@ async fn send_stored(
         outbox.set_reading_store(false);
         if mem::take(&mut is_first) || stored.is_fragmented() {
             let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
-            frame::check_length(length)?;
-            let mut head = BytesMut::new();
-            frame::put_prefix(&mut head, length);
-            response.write(&mut head);
-            out.send(head.freeze()).await;
+            codec::check_length(length)?;
+            out.start(length, encode(response)).await;
         }
-        out.send_framed(chunk).await;
+        out.send_chunks(chunk).await;
         cursor = next;
     }
     Ok(())

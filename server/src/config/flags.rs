@@ -302,8 +302,8 @@ flags! {
             "Exit when the local state is corrupt or differs from the majority, and fetch a snapshot at the next start.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
         "api-threads" Number, "0", Works, "Number of threads that serve clients. 0 means one per core.";
-        "http2" Choice(&["own", "hyper"]), "own", Works,
-            "HTTP/2 implementation for client connections. hyper uses more CPU and is meant as a fallback.";
+        "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,
+            "HTTP/2 implementation for clients. hyper (alias: tonic) has no fast path for key-value calls.";
         "reader-threads" Number, "2", Works, "Number of threads for long reads.";
         "max-connections" Number, "20000", Works,
             "Maximum number of client connections. Reduced if the open file limit is too low.";

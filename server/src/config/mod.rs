@@ -83,6 +83,7 @@ pub enum Http2 {
     /// The built-in implementation.
     Own,
     /// The hyper library, which uses more CPU.
+    #[value(alias = "tonic")]
     Hyper,
 }
 

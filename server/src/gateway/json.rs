@@ -7,10 +7,7 @@ use bytes::Bytes;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 
-use crate::{
-    api::{Status, framed},
-    error::Code,
-};
+use crate::{api::Status, error::Code, transport::framed};
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);

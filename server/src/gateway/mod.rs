@@ -1,6 +1,6 @@
 //! etcd's JSON gateway: serves etcd's methods at `POST /v3/…` for clients without gRPC.
 //!
-//! A JSON body is converted to gRPC messages and passed to [`Api::call`], and the response is converted back.
+//! A JSON body is converted to gRPC messages and passed to [`transport::serve`], and the response is converted back.
 //! Validation, authorization and metrics are therefore the same, and this module knows only each method's path
 //! ([`routes`]).
 //!
@@ -46,10 +46,11 @@ use self::{
     routes::Route,
 };
 use crate::{
-    api::{Api, Appetite, Body, Readers, Shape, Status, framed},
+    api::{Api, Appetite, Readers, Shape, Status},
     error::Code,
     memory::{Backlog, Budget},
     tls,
+    transport::{self, Body, Incoming, framed},
 };
 
 pub use self::{routes::Routes, websocket::Upgrade};
@@ -122,7 +123,7 @@ impl Gateway {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
-        let (connection, readers) = (Some(Appetite::new(backlog.clone())), Arc::clone(&self.readers));
+        let (connection, readers) = (Appetite::new(backlog.clone()), Arc::clone(&self.readers));
         let mut asked = Requests::new(
             body,
             self.longest_request(),
@@ -132,15 +133,14 @@ impl Gateway {
             readers,
         );
         let first = asked.next().await?;
-        let api = Rc::clone(&self.api);
         // For a single-message request, keep the rest of the body until the response is ready. Dropping a partly read
         // body closes its connection.
-        let (response, _rest) = if route.method.shape() == Shape::BidiStream {
-            (api.call(request(route, parts, Stream::new(first, asked)), connection).await, None)
+        let (messages, _rest) = if route.method.shape() == Shape::BidiStream {
+            (Body::other(Stream::new(first, asked)), None)
         } else {
-            let message = Body::whole(first.unwrap_or_else(|| framed(&())));
-            (api.call(request(route, parts, message), connection).await, Some(asked))
+            (Body::whole(first.unwrap_or_else(|| framed(&()))), Some(asked))
         };
+        let response = transport::serve(Rc::clone(&self.api), request(route, parts, messages), connection).await;
         if response.status() == StatusCode::BAD_REQUEST {
             // An invalid timeout is the only gRPC request error that the gateway can cause.
             let given = parts.headers.get(TIMEOUT).map_or(&b""[..], HeaderValue::as_bytes);
@@ -176,8 +176,8 @@ async fn aside<T: Send + 'static>(
 }
 
 /// Builds the equivalent gRPC request.
-fn request<B>(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: B) -> Request<B> {
-    let mut request = Request::new(messages);
+fn request(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
+    let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
     request.extensions_mut().remove::<tls::Shown>();
     *request.method_mut() = Method::POST;

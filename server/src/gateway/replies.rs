@@ -16,8 +16,9 @@ use super::{
     transcode::{Step, Transcoder},
 };
 use crate::{
-    api::{Body, Status},
+    api::Status,
     memory::{self, Backlog, Budget, Pool, UNCHARGED_BYTES},
+    transport::Body,
 };
 
 /// Converted in about a millisecond. Other calls run between two pieces.

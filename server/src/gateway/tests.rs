@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use super::{Body, Readers, Requests, Routes, Status, http_status, is_path, json as mapping};
 use crate::{
-    api::framed,
     error::Code,
     memory::{Backlog, Budget},
+    transport::framed,
 };
 
 fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {

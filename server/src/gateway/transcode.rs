@@ -172,7 +172,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{api::framed, gateway::Routes};
+    use crate::{gateway::Routes, transport::framed};
 
     #[test]
     fn the_json_does_not_depend_on_how_a_message_is_split() {

@@ -33,7 +33,7 @@ use tokio_tungstenite::{
 };
 
 use super::Gateway;
-use crate::api::Body;
+use crate::transport::Body;
 
 /// Buffer size between a WebSocket and its connection, in each direction.
 const BUFFER: usize = 16 * 1024;

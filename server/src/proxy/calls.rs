@@ -18,8 +18,9 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Body, Incoming, Messages, Status},
+    api::{self, Status},
     error::Code,
+    transport::{self, Body, Incoming, Messages},
 };
 
 /// Proxy settings.
@@ -108,19 +109,19 @@ impl Proxy {
         if path == feeds::PATH {
             let (parts, body) = request.into_parts();
             let (feeds, namespace) = (Rc::clone(&self.feeds), self.namespace.clone());
-            return api::stream(Body::other(Watching::new(
+            return transport::stream(Body::other(Watching::new(
                 feeds,
                 namespace,
                 Who::of(&parts.headers),
                 body,
-                api::encoding(&parts.headers),
+                transport::encoding(&parts.headers),
             )));
         }
         if path == renewals::PATH {
             let (parts, body) = request.into_parts();
-            return api::stream(Body::other(Renewing::new(
+            return transport::stream(Body::other(Renewing::new(
                 body,
-                api::encoding(&parts.headers),
+                transport::encoding(&parts.headers),
                 self.renewals.line(&Who::of(&parts.headers)),
             )));
         }
@@ -138,13 +139,13 @@ impl Proxy {
     async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         match self.upstream.send(parts.uri.path(), &parts.headers, Outward::Passed(body)).await {
-            Ok(response) => response.map(|body| Body::other(Passed::from(body))),
-            Err(status) => api::refusal(&status),
+            Ok(response) => response.map(Passed::body),
+            Err(status) => transport::refusal(&status),
         }
     }
 
     async fn look_into(&self, parts: &Parts, body: Incoming, seen: &Seen) -> Result<Bytes, Status> {
-        let encoding = api::encoding(&parts.headers);
+        let encoding = transport::encoding(&parts.headers);
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, false);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();
@@ -268,7 +269,7 @@ fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Re
 
 fn answer(outcome: Result<Bytes, Status>) -> Response<Body> {
     match outcome {
-        Ok(message) => api::answer(&message),
-        Err(status) => api::refusal(&status),
+        Ok(message) => transport::answer(&message),
+        Err(status) => transport::refusal(&status),
     }
 }

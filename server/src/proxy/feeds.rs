@@ -34,8 +34,9 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Messages, Status},
+    api::Status,
     error::{Code, Error},
+    transport::{self, Messages},
 };
 
 pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -247,7 +248,7 @@ impl Feeds {
             ..Default::default()
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let _ = asks.try_send(api::framed(&request));
+        let _ = asks.try_send(transport::framed(&request));
         *feed.asks.borrow_mut() = Some(asks);
         let response = match self.upstream.send(PATH, &who.headers(), Outward::Asked(asked)).await {
             Ok(response) => response,
@@ -256,7 +257,7 @@ impl Feeds {
         if let Some(status) = Status::read(response.headers()) {
             return Ended::Broken(Some(status));
         }
-        let mut messages = Messages::new(Passed::from(response.into_body()), MOST_BYTES, None, true);
+        let mut messages = Messages::new(Passed::body(response.into_body()), MOST_BYTES, None, true);
         let (mut looks, mut seldom) = (interval(LOOK), interval(SELDOM));
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         seldom.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -272,7 +273,7 @@ impl Feeds {
             };
             let response = match message {
                 Ok(Some(message)) => pb::WatchResponse::decode(message),
-                Ok(None) => return Ended::Broken(messages.body().status.clone()),
+                Ok(None) => return Ended::Broken(messages.status()),
                 Err(status) => return Ended::Broken(Some(status)),
             };
             let Ok(response) = response else { return Ended::Broken(None) };
@@ -398,7 +399,7 @@ impl Feed {
             pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
         if let Some(asks) = &*self.asks.borrow() {
             // If the channel is full, a progress request is already queued.
-            let _ = asks.try_send(api::framed(&request));
+            let _ = asks.try_send(transport::framed(&request));
         }
     }
 

@@ -8,9 +8,9 @@ use tokio::time::timeout;
 
 use super::{Proxy, upstream::Passed};
 use crate::{
-    api::Body,
     error::Code,
     metrics::{Kind, Text, process},
+    transport::Body,
 };
 
 /// Health check timeout, as in etcd's proxy.
@@ -31,7 +31,7 @@ impl Proxy {
         }
         match path {
             "/metrics" => match self.upstream.get(path).await {
-                Ok(response) => response.map(|body| Body::other(Passed::from(body))),
+                Ok(response) => response.map(Passed::body),
                 Err(_) => {
                     text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", "Internal server error\n")
                 }

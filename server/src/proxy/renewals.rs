@@ -24,8 +24,9 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Incoming, Messages, Status},
+    api::{self, Status},
     error::Code,
+    transport::{self, Incoming, Messages},
 };
 
 pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -77,7 +78,7 @@ impl Renewals {
 /// Dispatches responses to waiters until the stream ends or is unused.
 async fn listen(upstream: Rc<Upstream>, who: Who, asked: mpsc::Receiver<Bytes>, line: Weak<Line>) {
     if let Ok(response) = upstream.send(PATH, &who.headers(), Outward::Asked(asked)).await {
-        let mut messages = Messages::new(Passed::from(response.into_body()), MOST_BYTES, None, true);
+        let mut messages = Messages::new(Passed::body(response.into_body()), MOST_BYTES, None, true);
         while let Ok(Some(message)) = messages.next().await {
             let Some(line) = line.upgrade() else { return };
             line.answer(message);
@@ -107,7 +108,7 @@ impl Line {
     }
 
     fn ask(&self, id: i64) -> bool {
-        self.asks.try_send(api::framed(&pb::LeaseKeepAliveRequest { id })).is_ok()
+        self.asks.try_send(transport::framed(&pb::LeaseKeepAliveRequest { id })).is_ok()
     }
 
     fn answer(&self, message: Bytes) {
@@ -128,7 +129,7 @@ impl Line {
 
 /// The response body of a client's keep-alive stream.
 pub(super) struct Renewing {
-    messages: Messages<Incoming>,
+    messages: Messages,
     line: Rc<Line>,
     waits: FuturesUnordered<oneshot::Receiver<Bytes>>,
     listening: bool,
@@ -177,7 +178,7 @@ impl Body for Renewing {
             return Poll::Ready(Some(Ok(self.end(Err(status)))));
         }
         match self.waits.poll_next_unpin(cx) {
-            Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(api::in_frame(&message))))),
+            Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(transport::in_frame(&message))))),
             Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(gone()))))),
             // Nothing is pending, and the client has closed its side.
             Poll::Ready(None) if !self.listening => Poll::Ready(Some(Ok(self.end(Ok(()))))),

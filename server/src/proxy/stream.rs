@@ -22,8 +22,9 @@ use super::{
     who::Who,
 };
 use crate::{
-    api::{self, Incoming, Messages, Status},
+    api::{self, Status},
     error::Error,
+    transport::{self, Incoming, Messages},
     watch::{Frame, Outbox, Taken},
 };
 
@@ -147,7 +148,7 @@ pub(super) struct Watching {
     namespace: Namespace,
     stream: Rc<Stream>,
     who: Who,
-    messages: Messages<Incoming>,
+    messages: Messages,
     frames: Vec<Frame>,
     /// The next automatically assigned watch ID.
     next_id: i64,
@@ -237,7 +238,7 @@ impl Watching {
     fn chunk(&mut self) -> Bytes {
         let mut chunk = BytesMut::new();
         for frame in self.frames.drain(..) {
-            api::put_prefix(&mut chunk, frame.message_len());
+            transport::put_prefix(&mut chunk, frame.message_len());
             frame.write(&mut chunk);
         }
         chunk.freeze()

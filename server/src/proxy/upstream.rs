@@ -27,9 +27,10 @@ use tokio_rustls::TlsConnector;
 
 use super::Endpoints;
 use crate::{
-    api::{self, Messages, Status},
+    api::Status,
     config::Url,
     error::Code,
+    transport::{self, Messages},
 };
 
 /// Connect timeout, as in etcd's proxy.
@@ -42,7 +43,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 pub(super) enum Outward {
     Whole(Option<Bytes>),
     /// The client's body, unchanged.
-    Passed(api::Incoming),
+    Passed(transport::Incoming),
     /// A stream of messages that ends when all senders are dropped.
     Asked(mpsc::Receiver<Bytes>),
 }
@@ -204,18 +205,18 @@ impl Upstream {
     /// # Errors
     /// Returns the member's error or that of [`Upstream::send`].
     pub(super) async fn ask(&self, path: &str, who: &HeaderMap, message: Bytes, most: usize) -> Result<Bytes, Status> {
-        let framed = api::in_frame(&message);
+        let framed = transport::in_frame(&message);
         let response = self.send(path, who, Outward::Whole(Some(framed))).await?;
         if let Some(status) = Status::read(response.headers()) {
             return Err(status);
         }
-        let mut messages = Messages::new(Passed::from(response.into_body()), most, None, false);
+        let mut messages = Messages::new(Passed::body(response.into_body()), most, None, true);
         let message = messages.next().await;
         if message.is_ok() {
             // The status follows the message, in the trailers.
             let _ = messages.next().await;
         }
-        match messages.body().status.clone() {
+        match messages.status() {
             Some(status) => Err(status),
             None => message?.ok_or_else(|| unavailable("the answer holds no message")),
         }
@@ -263,14 +264,12 @@ fn onward(headers: &HeaderMap) -> HeaderMap {
 /// A member's streamed response. Ends with an error status if the connection fails.
 pub(super) struct Passed {
     body: Incoming,
-    /// The call's error status, once known.
-    pub(super) status: Option<Status>,
     over: bool,
 }
 
-impl From<Incoming> for Passed {
-    fn from(body: Incoming) -> Self {
-        Self { body, status: None, over: false }
+impl Passed {
+    pub(super) fn body(body: Incoming) -> transport::Body {
+        transport::Body::other(Self { body, over: false })
     }
 }
 
@@ -284,16 +283,12 @@ impl Body for Passed {
         }
         Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => {
-                if let Some(trailers) = frame.trailers_ref() {
-                    (self.status, self.over) = (Status::read(trailers), true);
-                }
+                self.over = frame.is_trailers();
                 Some(Ok(frame))
             }
             Some(Err(error)) => {
-                let status = unavailable(&error.to_string());
-                let trailers = status.trailers();
-                (self.status, self.over) = (Some(status), true);
-                Some(Ok(Frame::trailers(trailers)))
+                self.over = true;
+                Some(Ok(Frame::trailers(unavailable(&error.to_string()).trailers())))
             }
             None => None,
         })

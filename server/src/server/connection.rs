@@ -33,11 +33,12 @@ use super::{
     socket::Stream,
 };
 use crate::{
-    api::{self, Api, Body, Incoming, Origin},
+    api::{self, Api, Origin},
     config::Http2,
     gateway::{self, Gateway, Upgrade},
     http::{Face, Http},
     tls,
+    transport::{self, Body, Incoming},
     watch::Crowd,
 };
 
@@ -105,7 +106,7 @@ impl Service {
         }
         // Box the rare cases to keep the common future small.
         match (&self.api, &self.gateway) {
-            (Some(api), _) if for_grpc(&request) => Rc::clone(api).call(request, Some(appetite)).await,
+            (Some(api), _) if for_grpc(&request) => transport::serve(Rc::clone(api), request, appetite).await,
             (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
                 request.extensions_mut().insert(appetite.backlog().clone());
                 let (parts, body) = request.into_parts();

@@ -16,9 +16,9 @@ use super::{
     worker::{DRAIN, Workers},
 };
 use crate::{
-    api::{Body, Incoming},
     places::Places,
     tls,
+    transport::{Body, Incoming},
 };
 
 /// Connection limit for metrics and peer HTTP. Scrapers, probes and members are few.

@@ -19,13 +19,13 @@ use super::{
     socket::Socket,
 };
 use crate::{
-    api::{Body, Incoming},
     config::{Endpoint, LogConfig, LogOutput, TlsFlags, TlsVersions, Url},
     discovery,
     proxy::{
         Command, Discover, Endpoints, GatewayFlags, Options, Pings, Proxy, ProxyFlags, Seen, Start, Upstream, relay,
     },
     tls::{self, Trusting},
+    transport::{Body, Incoming},
 };
 
 /// How long an unreachable member is tried last.

@@ -16,12 +16,12 @@ use super::{
     listen::{places_of_others, serve_here},
 };
 use crate::{
-    api::{self, Body, Incoming},
     failure::Failure,
     gateway,
     http::{Face, Recovering},
     node::{Prepared, Recovery},
     peer::Peers,
+    transport::{self, Body, Incoming},
 };
 
 /// The request handler used during recovery.
@@ -36,7 +36,7 @@ struct Service {
 impl Service {
     fn call(&self, request: &http::Request<Incoming>) -> http::Response<Body> {
         if self.grpc && for_grpc(request) {
-            return api::unavailable(&self.recovery.text());
+            return transport::unavailable(&self.recovery.text());
         }
         if gateway::is_path(request.uri().path()) {
             return gateway::unavailable(&self.recovery.text());

@@ -16,5 +16,6 @@ mod recipes;
 mod resumption;
 mod secrets;
 mod sockets;
+mod stacks;
 mod supervisor;
 mod tls;

@@ -52,7 +52,7 @@ fn watch(start_revision: i64, fragment: bool) -> pb::WatchRequest {
 fn unread(server: &Server, path: &str, request: &impl Message) -> Result<Connection> {
     let mut connection = Connection::open(server.client)?;
     connection.send(http2::HEADERS, http2::END_HEADERS, 1, &http2::headers(path))?;
-    connection.send(http2::DATA, http2::END_STREAM, 1, &conclave_server::api::framed(request))?;
+    connection.send(http2::DATA, http2::END_STREAM, 1, &conclave_server::transport::framed(request))?;
     Ok(connection)
 }
 

@@ -10,7 +10,7 @@ use conclave_proto::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 
-use super::super::{Method, frame, status::Status};
+use super::super::{Method, codec, status::Status};
 use crate::state::{self, Request};
 
 /// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
@@ -62,9 +62,9 @@ impl fmt::Display for Escaped<'_> {
 /// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
 pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
     match method {
-        Method::Txn => frame::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
+        Method::Txn => codec::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
         Method::Alarm => {
-            frame::decode(message.clone()).is_ok_and(|alarm: pb::AlarmRequest| alarm.action() == AlarmAction::Get)
+            codec::decode(message.clone()).is_ok_and(|alarm: pb::AlarmRequest| alarm.action() == AlarmAction::Get)
         }
         other => matches!(
             other,
@@ -103,7 +103,7 @@ pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
 /// Decodes a request and selects fields, each given as `"name in the log" Kind field`.
 macro_rules! named {
     ($message:expr, $type:path, $($name:literal $kind:ident $field:ident),*) => {{
-        let r: $type = frame::decode($message)?;
+        let r: $type = codec::decode($message)?;
         vec![$(($name, Value::$kind(r.$field))),*]
     }};
 }
@@ -116,13 +116,13 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::LeaseRevoke => named!(m, pb::LeaseRevokeRequest, "lease" Lease id),
         Method::LeaseTimeToLive => named!(m, pb::LeaseTimeToLiveRequest, "lease" Lease id, "keys" Flag keys),
         Method::Alarm => {
-            let r: pb::AlarmRequest = frame::decode(m)?;
+            let r: pb::AlarmRequest = codec::decode(m)?;
             let (action, alarm) = (r.action().as_str_name().to_owned(), r.alarm().as_str_name().to_owned());
             vec![("action", Value::Text(action)), ("alarm", Value::Text(alarm)), ("member", Value::Id(r.member_id))]
         }
         Method::MoveLeader => named!(m, pb::MoveLeaderRequest, "member" Id target_id),
         Method::Downgrade => {
-            let r: pb::DowngradeRequest = frame::decode(m)?;
+            let r: pb::DowngradeRequest = codec::decode(m)?;
             vec![("action", Value::Text(r.action().as_str_name().to_owned())), ("version", Value::Text(r.version))]
         }
         Method::MemberAdd => named!(m, pb::MemberAddRequest, "peer_urls" Texts peer_ur_ls, "learner" Flag is_learner),
@@ -133,7 +133,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::AdminCanStop => named!(m, admin::CanStopRequest, "member" Id id),
         Method::AdminReplace => named!(m, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),
         Method::AdminSetQuota => {
-            let prefix = frame::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
+            let prefix = codec::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
             vec![("prefix", Value::Name(prefix))]
         }
         Method::AdminDrain => named!(m, admin::DrainRequest, "undo" Flag undo),
@@ -147,16 +147,16 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::RoleAdd => named!(m, pb::AuthRoleAddRequest, "role" Text name),
         Method::RoleGet => named!(m, pb::AuthRoleGetRequest, "role" Text role),
         Method::RoleDelete => named!(m, pb::AuthRoleDeleteRequest, "role" Text role),
-        Method::RoleGrantPermission => granted(frame::decode(m)?),
+        Method::RoleGrantPermission => granted(codec::decode(m)?),
         Method::RoleRevokePermission => {
             named!(m, pb::AuthRoleRevokePermissionRequest, "role" Text role, "key" Name key, "range_end" Name range_end)
         }
         Method::Lock => named!(m, LockRequest, "name" Name name, "lease" Lease lease),
         Method::Unlock => named!(m, UnlockRequest, "key" Name key),
         Method::Campaign => named!(m, CampaignRequest, "name" Name name, "lease" Lease lease),
-        Method::Proclaim => leading(frame::decode::<ProclaimRequest>(m)?.leader),
+        Method::Proclaim => leading(codec::decode::<ProclaimRequest>(m)?.leader),
         Method::Leader => named!(m, LeaderRequest, "name" Name name),
-        Method::Resign => leading(frame::decode::<ResignRequest>(m)?.leader),
+        Method::Resign => leading(codec::decode::<ResignRequest>(m)?.leader),
         // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })
@@ -182,12 +182,12 @@ impl What {
     fn read(method: Method, message: Bytes) -> Result<Self, Status> {
         Ok(match method {
             Method::Range => {
-                let r: pb::RangeRequest = frame::decode(message)?;
+                let r: pb::RangeRequest = codec::decode(message)?;
                 Self::of(&Request::Range { key: &r.key, range_end: &r.range_end })
             }
-            Method::Put => Self::of(&Request::Put(&frame::decode(message)?)),
-            Method::DeleteRange => Self::of(&Request::DeleteRange(&frame::decode(message)?)),
-            Method::Txn => Self::of(&Request::Txn(&frame::decode(message)?)),
+            Method::Put => Self::of(&Request::Put(&codec::decode(message)?)),
+            Method::DeleteRange => Self::of(&Request::DeleteRange(&codec::decode(message)?)),
+            Method::Txn => Self::of(&Request::Txn(&codec::decode(message)?)),
             other => {
                 let mut what = Self::default();
                 what.add(fields(other, message)?);

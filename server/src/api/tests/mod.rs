@@ -1,9 +1,9 @@
-//! Tests client-visible behaviour at the wire level.
+//! Tests client-visible behaviour of the call pipeline.
 
 mod attempts;
 mod audited;
-mod framing;
 mod lines;
 mod mutated;
+mod protocol;
 mod services;
 mod traced;

@@ -1,29 +1,25 @@
-//! Tests the services on a real member, calling them as a connection does.
+//! Tests the services on a real member, calling them as the transport does.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    rc::Rc,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_proto::{
     authpb::Permission,
     etcdserverpb::{self as pb, compare::TargetUnion, request_op, watch_request::RequestUnion},
     grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
 };
-use http::{HeaderMap, Request, Version};
-use http_body::{Body as _, Frame};
+use futures::{StreamExt, stream};
+use http::Request;
 use prost::Message;
 use tokio::{
     sync::{mpsc, watch},
     task::LocalSet,
 };
 
-use super::super::{Api, Audit, Body, Busy, Common, Limits, Method, Passwords, Readers, Shares, Signals, seats};
+use super::super::{
+    Api, Appetite, Audit, Busy, Call, Common, Limits, Method, Part, Passwords, Readers, Responses, Shape, Shares,
+    Signals, Status, admit, seats, within,
+};
 use crate::{
     engine::EngineOptions,
     metrics::Calls,
@@ -31,77 +27,44 @@ use crate::{
     traces::Traces,
 };
 
-/// A request body whose messages the test sends, and whose end it decides.
-struct Sent(mpsc::UnboundedReceiver<Bytes>);
-
-impl http_body::Body for Sent {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(cx).map(|message| message.map(|message| Ok(Frame::data(message))))
-    }
-}
-
 /// The sending side of a call.
 struct Requests(mpsc::UnboundedSender<Bytes>);
 
 impl Requests {
     fn send(&self, message: &impl Message) {
-        self.0.send(framed(message)).unwrap();
+        self.0.send(message.encode_to_vec().into()).unwrap();
     }
 }
 
-/// The receiving side of a call.
-pub(super) struct Replies {
-    headers: HeaderMap,
-    body: Pin<Box<Body>>,
-    held: BytesMut,
-    trailers: Option<HeaderMap>,
-    chunks: usize,
-}
+/// The receiving side of a call, or its error.
+pub(super) struct Replies(Result<Responses, Status>);
 
 impl Replies {
+    async fn part(&mut self) -> Option<Part> {
+        let part = tokio::time::timeout(Duration::from_secs(20), self.0.as_mut().ok()?.next()).await;
+        part.expect("a response in time")?.map_err(|status| self.0 = Err(status)).ok()
+    }
+
     pub(super) async fn next<M: Message + Default>(&mut self) -> Option<M> {
-        loop {
-            if self.held.len() >= 5 {
-                let length = u32::from_be_bytes(self.held[1..5].try_into().unwrap()) as usize;
-                if self.held.len() >= 5 + length {
-                    let mut message = self.held.split_to(5 + length);
-                    return Some(M::decode(message.split_off(5)).unwrap());
-                }
-            }
-            let body = &mut self.body;
-            let frame =
-                tokio::time::timeout(Duration::from_secs(20), std::future::poll_fn(|cx| body.as_mut().poll_frame(cx)));
-            match frame.await.expect("an answer in time")?.unwrap().into_data() {
-                Ok(data) => {
-                    self.chunks += 1;
-                    self.held.put(data);
-                }
-                Err(frame) => {
-                    self.trailers = Some(frame.into_trailers().unwrap());
-                    return None;
-                }
-            }
+        let (length, mut message) = match self.part().await? {
+            Part::Message(message) => (message.len(), message.to_vec()),
+            Part::Start { length, head } => (length, head.to_vec()),
+            Part::Chunk(_) => panic!("a chunk outside a message"),
+        };
+        while message.len() < length {
+            let Part::Chunk(chunk) = self.part().await? else { panic!("an incomplete message") };
+            message.extend_from_slice(&chunk);
         }
+        assert_eq!(message.len(), length);
+        Some(M::decode(&message[..]).unwrap())
     }
 
     /// Reads the remaining messages and returns the status.
     pub(super) async fn status(&mut self) -> (String, String) {
-        while self.next::<pb::ResponseHeader>().await.is_some() {}
-        let headers = self.trailers.as_ref().unwrap_or(&self.headers);
-        let text = |name| headers.get(name).map_or(String::new(), |value| value.to_str().unwrap().to_owned());
-        (text("grpc-status"), text("grpc-message"))
+        while self.next::<()>().await.is_some() {}
+        let (code, text) = self.0.as_ref().err().map_or((0, ""), |status| (status.code as u8, &*status.text));
+        (code.to_string(), text.to_owned())
     }
-}
-
-fn framed(message: &impl Message) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(message.encoded_len()).unwrap());
-    message.encode(&mut bytes).unwrap();
-    bytes.freeze()
 }
 
 pub(super) struct Client {
@@ -115,12 +78,27 @@ impl Client {
     /// Opens a stream; its requests follow.
     async fn open(&self, path: &str, headers: &[(&'static str, &str)]) -> (Requests, Replies) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let mut request = Request::post(path).version(Version::HTTP_2).header("content-type", "application/grpc");
+        (Requests(sender), Replies(self.run(path, headers, receiver).await))
+    }
+
+    async fn run(
+        &self,
+        path: &str,
+        headers: &[(&'static str, &str)],
+        mut requests: mpsc::UnboundedReceiver<Bytes>,
+    ) -> Result<Responses, Status> {
+        let mut request = Request::post(path).header("content-type", "application/grpc");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap(), None).await;
-        (Requests(sender), replies(response))
+        let (parts, ()) = request.body(()).unwrap().into_parts();
+        let (method, deadline) = admit(&parts).map_err(|(_, status)| status)?;
+        let mut call = Call::start(Rc::clone(&self.api), method, &parts, Appetite::default())?;
+        if method.shape() != Shape::Unary {
+            return Ok(call.stream(Box::pin(stream::poll_fn(move |cx| requests.poll_recv(cx)).map(Ok)), deadline));
+        }
+        let outcome = within(deadline, pin!(call.unary(requests.try_recv().unwrap()))).await;
+        outcome.inspect_err(|status| call.fail(status))
     }
 
     pub(super) async fn call(&self, path: &str, message: &impl Message, headers: &[(&'static str, &str)]) -> Replies {
@@ -130,14 +108,9 @@ impl Client {
     /// Sends arbitrary bytes as a message.
     pub(super) async fn raw(&self, path: &str, message: &[u8], headers: &[(&'static str, &str)]) -> Replies {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let length = u32::try_from(message.len()).unwrap();
-        sender.send([&[0][..], &length.to_be_bytes(), message].concat().into()).unwrap();
+        sender.send(Bytes::copy_from_slice(message)).unwrap();
         drop(sender);
-        let mut request = Request::post(path).version(Version::HTTP_2).header("content-type", "application/grpc");
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        replies(Rc::clone(&self.api).call(request.body(Sent(receiver)).unwrap(), None).await)
+        Replies(self.run(path, headers, receiver).await)
     }
 
     pub(super) async fn unary<R: Message + Default>(&self, path: &str, message: &impl Message) -> Result<R, String> {
@@ -145,7 +118,6 @@ impl Client {
         match replies.next::<R>().await {
             Some(reply) => {
                 assert_eq!(replies.status().await, ("0".to_owned(), String::new()));
-                assert_eq!(replies.chunks, 1, "a unary reply is one DATA frame");
                 Ok(reply)
             }
             None => Err(replies.status().await.1),
@@ -161,13 +133,6 @@ impl Client {
     async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, String> {
         self.unary("/etcdserverpb.KV/Range", request).await
     }
-}
-
-fn replies(response: http::Response<Body>) -> Replies {
-    assert_eq!(response.status(), 200);
-    assert_eq!(response.headers()["content-type"], "application/grpc");
-    let (parts, body) = response.into_parts();
-    Replies { headers: parts.headers, body: Box::pin(body), held: BytesMut::new(), trailers: None, chunks: 0 }
 }
 
 pub(super) fn bytes(text: &str) -> Bytes {
@@ -646,7 +611,7 @@ fn streams_end_with_the_right_status() {
         assert_eq!(insists.status().await, ("14".to_owned(), "etcdserver: no leader".to_owned()));
         requests.send(&create("a", "", 0));
         assert!(tolerates.next::<pb::WatchResponse>().await.unwrap().created);
-        requests.0.send(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff])).unwrap();
+        requests.0.send(Bytes::from_static(&[0xff])).unwrap();
         let (code, text) = tolerates.status().await;
         assert_eq!(code, "13");
         assert!(text.starts_with("grpc: failed to unmarshal the received message"));

@@ -7,23 +7,25 @@ use std::{
         Arc,
         mpsc::{Receiver, channel},
     },
+    task::{Context, Poll},
     thread,
     time::Duration,
 };
 
+use bytes::Bytes;
 use conclave_proto::{
     etcdserverpb as pb,
-    otlp::{ExportTraceServiceRequest, ExportTraceServiceResponse, KeyValue, Span, any_value::Value, span::Kind},
+    otlp::{ExportTraceServiceRequest, KeyValue, Span, any_value::Value, span::Kind},
 };
-use http::Request;
-use http_body::Body as _;
+use http::{Request, Response};
+use http_body::{Body, Frame};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use tokio::task::LocalSet;
 
 use super::{
-    super::{Body, call::reply_with, frame},
+    super::ok_trailers,
     services::{bytes, on_a_watched_member},
 };
 use crate::{config::TracesConfig, traces::Traces};
@@ -34,6 +36,18 @@ struct Local;
 impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for Local {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
+    }
+}
+
+/// An empty message and its trailers.
+struct EmptyReply(std::array::IntoIter<Frame<Bytes>, 2>);
+
+impl Body for EmptyReply {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.next().map(Ok))
     }
 }
 
@@ -60,8 +74,8 @@ fn collector() -> (String, Receiver<ExportTraceServiceRequest>) {
                 let sender = sender.clone();
                 async move {
                     sender.send(take(request).await).unwrap();
-                    let reply = frame::encode(&ExportTraceServiceResponse::default());
-                    Ok::<_, Infallible>(reply_with(Body::unary(reply.into())))
+                    let frames = [Frame::data(Bytes::from_static(&[0; 5])), Frame::trailers(ok_trailers())];
+                    Response::builder().header("content-type", "application/grpc").body(EmptyReply(frames.into_iter()))
                 }
             });
             let io = TokioIo::new(tokio::net::TcpStream::from_std(stream).unwrap());

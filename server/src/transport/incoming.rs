@@ -14,6 +14,14 @@ pub enum Incoming {
     Own(conclave_http2::Incoming),
     /// HTTP/1, and HTTP/2 under `--http2=hyper`.
     Hyper(hyper::body::Incoming),
+    /// A body produced by the gateway or the proxy.
+    Local(super::Body),
+}
+
+impl From<super::Body> for Incoming {
+    fn from(body: super::Body) -> Self {
+        Self::Local(body)
+    }
 }
 
 impl Body for Incoming {
@@ -24,6 +32,7 @@ impl Body for Incoming {
         match &mut *self {
             Self::Own(body) => Pin::new(body).poll_frame(cx),
             Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(|_| Cancelled),
+            Self::Local(body) => Pin::new(body).poll_frame(cx).map_err(|never| match never {}),
         }
     }
 
@@ -31,6 +40,7 @@ impl Body for Incoming {
         match self {
             Self::Own(body) => body.is_end_stream(),
             Self::Hyper(body) => body.is_end_stream(),
+            Self::Local(body) => body.is_end_stream(),
         }
     }
 }

@@ -1,0 +1,166 @@
+//! Response bodies.
+
+use std::{
+    cell::RefCell,
+    convert::Infallible,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use http::{HeaderMap, Response};
+use http_body::{Frame, SizeHint};
+use send_wrapper::SendWrapper;
+
+use super::codec::{in_frame, to_tonic, with_prefix};
+use crate::api::{Part, Responses, Status, ok_trailers};
+
+/// The body of any response of this server.
+pub struct Body(Inner);
+
+enum Inner {
+    /// Plain HTTP, or no body at all.
+    Whole(Bytes),
+    /// A streaming body produced by another module.
+    Other(Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>),
+    Tonic(tonic::body::Body, Bypass),
+    /// A gRPC response that does not pass through tonic.
+    Direct(Responses),
+}
+
+impl Body {
+    pub fn empty() -> Self {
+        Self::whole(Bytes::new())
+    }
+
+    pub fn whole(bytes: impl Into<Bytes>) -> Self {
+        Self(Inner::Whole(bytes.into()))
+    }
+
+    pub fn other(body: impl http_body::Body<Data = Bytes, Error = Infallible> + 'static) -> Self {
+        Self(Inner::Other(Box::pin(body)))
+    }
+
+    pub(super) fn direct(responses: Responses) -> Self {
+        Self(Inner::Direct(responses))
+    }
+}
+
+impl From<Bytes> for Body {
+    fn from(whole: Bytes) -> Self {
+        Self::whole(whole)
+    }
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = match &mut self.0 {
+            Inner::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
+            Inner::Whole(bytes) => Frame::data(std::mem::take(bytes)),
+            Inner::Other(body) => return body.as_mut().poll_frame(cx),
+            Inner::Tonic(body, bypass) => match Pin::new(body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(mut frame))) => {
+                    if let Some(trailers) = frame.trailers_mut() {
+                        escape_as_grpc_go(trailers);
+                    }
+                    frame
+                }
+                // tonic fails only on a status that is not a valid header, and it escapes every status.
+                Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(None),
+                Poll::Pending => match bypass.0.take() {
+                    Some(part) => data(part),
+                    None => return Poll::Pending,
+                },
+            },
+            Inner::Direct(responses) => match ready!(responses.poll_next_unpin(cx)) {
+                Some(Ok(part)) => data(part),
+                Some(Err(status)) => Frame::trailers(status.trailers()),
+                None => Frame::trailers(ok_trailers()),
+            },
+        };
+        if frame.is_trailers() {
+            *self = Self::empty();
+        }
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.0 {
+            Inner::Whole(bytes) => bytes.is_empty(),
+            Inner::Other(body) => body.is_end_stream(),
+            Inner::Tonic(body, _) => body.is_end_stream(),
+            Inner::Direct(_) => false,
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.0 {
+            Inner::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            // No exact size: hyper would add a content-length, which gRPC responses do not carry.
+            Inner::Other(_) | Inner::Tonic(..) | Inner::Direct(_) => SizeHint::default(),
+        }
+    }
+}
+
+fn data(part: Part) -> Frame<Bytes> {
+    Frame::data(match part {
+        Part::Message(message) => in_frame(&message),
+        Part::Start { length, head } => with_prefix(length, &head),
+        Part::Chunk(chunk) => chunk,
+    })
+}
+
+/// tonic also escapes spaces and quotes, which would break a client that compares etcd's errors without decoding them.
+fn escape_as_grpc_go(headers: &mut HeaderMap) {
+    if let Some(status) = Status::read(headers) {
+        status.write(headers);
+    }
+}
+
+/// Carries the parts of large messages past tonic's encoder, which needs each message in one buffer.
+///
+/// While a part waits here, tonic's source is pending. tonic then yields the messages that it has buffered, and is
+/// pending itself only when it has none. [`Body`] sends the part at that point, which keeps the order.
+#[derive(Clone, Default)]
+pub(super) struct Bypass(Rc<RefCell<Option<Part>>>);
+
+impl Bypass {
+    /// Returns the responses that tonic encodes, and diverts the others.
+    pub(super) fn split(&self, responses: Responses) -> SmallMessages {
+        SmallMessages(SendWrapper::new((responses, self.clone())))
+    }
+
+    /// Adds the diverted parts to tonic's response.
+    pub(super) fn merge(self, mut response: Response<tonic::body::Body>) -> Response<Body> {
+        escape_as_grpc_go(response.headers_mut());
+        response.map(|body| Body(Inner::Tonic(body, self)))
+    }
+}
+
+/// The source of tonic's encoder.
+pub(super) struct SmallMessages(SendWrapper<(Responses, Bypass)>);
+
+impl Stream for SmallMessages {
+    type Item = Result<Bytes, tonic::Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let (responses, Bypass(waiting)) = &mut *self.0;
+        if waiting.borrow().is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(match ready!(responses.poll_next_unpin(cx)) {
+            Some(Ok(Part::Message(message))) => Some(Ok(message)),
+            Some(Ok(part)) => {
+                waiting.replace(Some(part));
+                return Poll::Pending;
+            }
+            Some(Err(status)) => Some(Err(to_tonic(&status))),
+            None => None,
+        })
+    }
+}

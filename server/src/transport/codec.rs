@@ -1,0 +1,202 @@
+//! The tonic codec of all methods. Its items are encoded messages, which the handlers decode and encode.
+
+use std::{
+    cell::RefCell,
+    future::poll_fn,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, BufMut, Bytes};
+use futures::{Stream, StreamExt};
+use http::HeaderMap;
+use http_body::Frame;
+use send_wrapper::SendWrapper;
+use tonic::{
+    Streaming,
+    codec::{self, BufferSettings, DecodeBuf, EncodeBuf},
+    metadata::MetadataMap,
+};
+
+use super::{
+    Incoming,
+    reader::{PREFIX_BYTES, Reader},
+};
+use crate::{
+    api::{Shape, Status},
+    error::Code,
+    memory::UNCHARGED_BYTES,
+};
+
+/// tonic keeps its buffers for the life of a stream, outside the memory budget. They start empty and stay small.
+fn buffer_settings() -> BufferSettings {
+    BufferSettings::new(0, UNCHARGED_BYTES)
+}
+
+/// The codec of one call. It is also the body that tonic reads, because both need the call's [`Reader`].
+#[derive(Clone)]
+pub(super) struct Codec(SendWrapper<Rc<RefCell<Reader>>>);
+
+impl Codec {
+    pub(super) fn new(reader: Reader) -> Self {
+        Self(SendWrapper::new(Rc::new(RefCell::new(reader))))
+    }
+
+    /// Keeps the original status, because tonic reports a cancelled request as one that ended normally.
+    fn fail(&self, status: Status) -> tonic::Status {
+        to_tonic(self.0.borrow_mut().failure.insert(status))
+    }
+
+    /// Returns the error that ended reading, if any.
+    pub(super) fn take_failure(&self) -> Result<(), Status> {
+        self.0.borrow_mut().failure.take().map_or(Ok(()), Err)
+    }
+
+    fn streaming(&self) -> Streaming<Bytes> {
+        Streaming::new_request(self.clone(), self.clone(), None, Some(usize::MAX))
+    }
+}
+
+impl codec::Codec for Codec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Encoder;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Encoder {
+        Encoder
+    }
+
+    fn decoder(&mut self) -> Self {
+        self.clone()
+    }
+}
+
+impl http_body::Body for Codec {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        let data = ready!(self.0.borrow_mut().poll_data(cx));
+        Poll::Ready(data.map(|data| data.map(Frame::data)).map_err(|status| self.fail(status)).transpose())
+    }
+}
+
+impl codec::Decoder for Codec {
+    type Item = Bytes;
+    type Error = tonic::Status;
+
+    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, tonic::Status> {
+        let message = self.0.borrow_mut().complete(source.copy_to_bytes(source.remaining()));
+        message.map(Some).map_err(|status| self.fail(status))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
+    }
+}
+
+pub(super) struct Encoder;
+
+impl codec::Encoder for Encoder {
+    type Item = Bytes;
+    type Error = tonic::Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), tonic::Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
+    }
+}
+
+pub(super) fn to_tonic(status: &Status) -> tonic::Status {
+    let mut metadata = HeaderMap::new();
+    status.write_limit(&mut metadata);
+    tonic::Status::with_metadata((status.code as i32).into(), &*status.text, MetadataMap::from_headers(metadata))
+}
+
+/// The messages of a body.
+pub struct Messages {
+    stream: Streaming<Bytes>,
+    codec: Codec,
+}
+
+impl Messages {
+    /// `max` is the maximum message size, and `encoding` the body's `grpc-encoding`. Without `streaming`, the body must
+    /// have one message, and further data is ignored.
+    pub fn new(body: impl Into<Incoming>, max: usize, encoding: Option<String>, streaming: bool) -> Self {
+        let shape = if streaming { Shape::BidiStream } else { Shape::Unary };
+        let codec = Codec::new(Reader::new(body.into(), max, encoding, shape));
+        Self { stream: codec.streaming(), codec }
+    }
+
+    pub(super) fn from_tonic(stream: Streaming<Bytes>, codec: Codec) -> Self {
+        Self { stream, codec }
+    }
+
+    /// Polls for the next message, like [`Messages::next`].
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let message = ready!(self.stream.poll_next_unpin(cx)).transpose();
+        self.codec.take_failure()?;
+        // tonic would keep the buffer of a large message. It holds no unread bytes here, so it can be replaced.
+        if self.codec.0.borrow().last_length() > UNCHARGED_BYTES {
+            self.stream = self.codec.streaming();
+        }
+        Poll::Ready(message.map_err(|status| Status::with(Code::Internal, status.message().to_owned())))
+    }
+
+    /// Returns the next message, or `None` at the end of the body.
+    ///
+    /// # Errors
+    /// Fails if the message is too large or malformed.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// Returns the error in the trailers of a response that was read to its end.
+    #[must_use]
+    pub fn status(&self) -> Option<Status> {
+        self.codec.0.borrow().trailers.as_deref().and_then(Status::read)
+    }
+}
+
+impl Stream for Messages {
+    type Item = Result<Bytes, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Self::poll_next(self.get_mut(), cx).map(Result::transpose)
+    }
+}
+
+/// Encodes a message with its prefix.
+pub fn framed(message: &impl prost::Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + length);
+    put_prefix(&mut buffer, length);
+    message.encode_raw(&mut buffer);
+    buffer.into()
+}
+
+/// Adds the prefix to an encoded message.
+pub fn in_frame(message: &Bytes) -> Bytes {
+    with_prefix(message.len(), message)
+}
+
+/// Returns the prefix of a message of `length` bytes, followed by `head`.
+pub(super) fn with_prefix(length: usize, head: &[u8]) -> Bytes {
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + head.len());
+    put_prefix(&mut buffer, length);
+    buffer.put_slice(head);
+    buffer.into()
+}
+
+/// Writes the prefix for a message of `length` bytes.
+pub fn put_prefix(buffer: &mut impl BufMut, length: usize) {
+    buffer.put_u8(0);
+    // A message that does not fit is rejected before it is sent.
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+}

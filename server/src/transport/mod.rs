@@ -1,0 +1,119 @@
+//! Serves the calls of `api` as gRPC, with tonic.
+//!
+//! [`serve`] passes a request to the tonic service for its kind of method ([`services`]). All methods share one
+//! [`codec`], whose items are encoded messages, so tonic is compiled once per kind instead of once per method. The JSON
+//! gateway calls [`serve`] too. On Conclave's own HTTP/2 stack, the four unary key-value methods skip tonic if their
+//! request arrived whole. Either way, `api::Call` runs the same pipeline.
+//!
+//! tonic has no memory budget, and its errors differ from those of grpc-go. One adapter on each side supplies both.
+//!
+//! # Invariants
+//!
+//! - A request message is checked against the size limit and charged before tonic allocates its buffer, and an idle
+//!   stream keeps no large buffer ([`reader`]).
+//! - tonic copies only small responses. The chunks of a large one pass by its encoder, with their charge ([`body`]).
+//! - A call never leaves its connection's thread. tonic requires `Send`, which `SendWrapper` provides by checking that.
+//!
+//! Listeners, TLS and the choice of HTTP/2 stack are in `server`. `docs/decisions/transport.md` has the reasons.
+
+mod body;
+mod codec;
+mod incoming;
+mod reader;
+mod services;
+
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
+use std::{pin::pin, rc::Rc};
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
+
+pub use body::Body;
+pub use codec::{Messages, framed, in_frame, put_prefix};
+pub use incoming::Incoming;
+pub use reader::encoding;
+
+use crate::{
+    api::{self, Api, Appetite, Call, Method, Shape, Status},
+    error::Code,
+};
+use reader::Reader;
+
+/// Handles any request routed to gRPC, valid or not.
+pub async fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> Response<Body> {
+    let (parts, body) = request.into_parts();
+    let (method, deadline) = match api::admit(&parts) {
+        Ok(admitted) => admitted,
+        Err((http, status)) => return refuse(http, &status),
+    };
+    let is_hot = matches!(body, Incoming::Own(_))
+        && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
+    let mut reader = Reader::new(body, api.max_message_bytes(), encoding(&parts.headers), method.shape());
+    reader.charge_to(&api, &connection);
+    let mut call = match Call::start(api, method, &parts, connection) {
+        Ok(call) => call,
+        Err(status) => {
+            if method.shape() == Shape::Unary {
+                reader.drain().await;
+            }
+            return refusal(&status);
+        }
+    };
+    // tonic's futures are boxed to keep this one small.
+    if method.shape() != Shape::Unary {
+        return Box::pin(services::streaming(call, reader, deadline)).await;
+    }
+    let outcome = {
+        let work = pin!(async {
+            if is_hot && let Some(message) = reader.take_whole().await? {
+                return Ok(stream(Body::direct(call.unary(message).await?)));
+            }
+            Box::pin(services::unary(&mut call, reader)).await
+        });
+        api::within(deadline, work).await
+    };
+    outcome.unwrap_or_else(|status| {
+        call.fail(&status);
+        refusal(&status)
+    })
+}
+
+/// Builds an `Unavailable` response, which makes the client try another member.
+#[must_use]
+pub fn unavailable(why: &str) -> Response<Body> {
+    refusal(&Status::with(Code::Unavailable, format!("conclave: {why}")))
+}
+
+/// Builds the response for a failed call.
+#[must_use]
+pub fn refusal(status: &Status) -> Response<Body> {
+    refuse(StatusCode::OK, status)
+}
+
+/// Builds a unary response from an encoded message.
+#[must_use]
+pub fn answer(message: &Bytes) -> Response<Body> {
+    stream(Body::direct(message.clone().into()))
+}
+
+/// Builds a gRPC response. `body` must frame its messages and end with trailers.
+#[must_use]
+pub fn stream(body: Body) -> Response<Body> {
+    const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response
+}
+
+/// Builds a trailers-only response, whose status is in its headers.
+fn refuse(http: StatusCode, status: &Status) -> Response<Body> {
+    let mut response = stream(Body::empty());
+    *response.status_mut() = http;
+    status.write(response.headers_mut());
+    response
+}

@@ -1,0 +1,250 @@
+//! Applies the size limit, the memory budget and grpc-go's errors to a body before tonic assembles its messages.
+
+use std::{
+    future::poll_fn,
+    io::Read,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, Bytes};
+use http::HeaderMap;
+use http_body::Body;
+
+use super::{Incoming, codec::with_prefix};
+use crate::{
+    api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor},
+    error::Code,
+    memory::{self, Pending, UNCHARGED_BYTES},
+};
+
+/// A compression flag and the length in four bytes, big-endian (gRPC over HTTP/2, "Length-Prefixed-Message").
+pub(super) const PREFIX_BYTES: usize = 5;
+
+/// Passes a body on, never more than one message at a time.
+pub(super) struct Reader {
+    body: Incoming,
+    ended: bool,
+    max_bytes: usize,
+    encoding: Option<String>,
+    shape: Shape,
+    /// The unread part of the last DATA frame.
+    chunk: Bytes,
+    prefix: [u8; PREFIX_BYTES],
+    state: State,
+    /// The budget and the connection that messages are charged to.
+    payer: Option<(Rc<Api>, Appetite)>,
+    charge: Option<RequestCharge>,
+    pub(super) trailers: Option<Box<HeaderMap>>,
+    pub(super) failure: Option<Status>,
+}
+
+enum State {
+    Prefix {
+        received: usize,
+    },
+    Payload {
+        remaining: usize,
+    },
+    /// The call's only message was read. As in grpc-go, further data is ignored.
+    Draining {
+        message_bytes: usize,
+        pending: Option<Pending>,
+    },
+}
+
+impl Reader {
+    pub(super) fn new(body: Incoming, max_bytes: usize, encoding: Option<String>, shape: Shape) -> Self {
+        Self {
+            body,
+            ended: false,
+            max_bytes,
+            encoding,
+            shape,
+            chunk: Bytes::new(),
+            prefix: [0; PREFIX_BYTES],
+            state: State::Prefix { received: 0 },
+            payer: None,
+            charge: None,
+            trailers: None,
+            failure: None,
+        }
+    }
+
+    /// Charges each message to the memory budget, from its first byte until it is dropped.
+    pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &Appetite) {
+        self.payer = Some((Rc::clone(api), connection.clone()));
+    }
+
+    /// Returns the message, without a copy, if the first DATA frame is exactly one message. Otherwise consumes nothing.
+    pub(super) async fn take_whole(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.poll_chunk(cx)).await?;
+        let Some((prefix, payload)) = self.chunk.split_first_chunk() else { return Ok(None) };
+        self.prefix = *prefix;
+        if self.last_length() != payload.len() || payload.len() > self.max_bytes {
+            return Ok(None);
+        }
+        let mut payload = std::mem::take(&mut self.chunk);
+        payload.advance(PREFIX_BYTES);
+        let message = self.complete(payload)?;
+        if !self.body.is_end_stream() {
+            self.drain().await;
+        }
+        Ok(Some(message))
+    }
+
+    /// Polls for the next bytes for tonic. After the last bytes of a message, the caller must call [`Self::complete`].
+    pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        loop {
+            if !matches!(self.state, State::Draining { .. }) && !ready!(self.poll_chunk(cx))? {
+                return Poll::Ready(self.check_end().map(|()| None));
+            }
+            match self.state {
+                State::Draining { .. } => return self.poll_drain(cx).map(|()| Ok(None)),
+                State::Prefix { received } => {
+                    let bytes = self.take(PREFIX_BYTES - received);
+                    self.prefix[received..][..bytes.len()].copy_from_slice(&bytes);
+                    if received + bytes.len() == PREFIX_BYTES {
+                        return Poll::Ready(self.start().map(Some));
+                    }
+                    self.state = State::Prefix { received: received + bytes.len() };
+                }
+                State::Payload { remaining } => {
+                    let bytes = self.take(remaining);
+                    self.state = State::Payload { remaining: remaining - bytes.len() };
+                    if let Some((_, connection)) = self.payer.as_ref().filter(|_| self.charge.is_some()) {
+                        connection.backlog().record_transfer(bytes.len());
+                    }
+                    return Poll::Ready(Ok(Some(bytes)));
+                }
+            }
+        }
+    }
+
+    /// Admits a message and charges it in full, because tonic allocates its buffer at once. Returns the prefix without
+    /// the compression flag, which [`Self::complete`] handles.
+    fn start(&mut self) -> Result<Bytes, Status> {
+        let length = self.last_length();
+        if length > self.max_bytes {
+            let text = format!("grpc: received message larger than max ({length} vs. {})", self.max_bytes);
+            return Err(Status::with(Code::ResourceExhausted, text));
+        }
+        self.hold(length)?;
+        self.state = State::Payload { remaining: length };
+        Ok(with_prefix(length, &[]))
+    }
+
+    /// Decompresses an assembled message and attaches its charge.
+    pub(super) fn complete(&mut self, payload: Bytes) -> Result<Bytes, Status> {
+        let message = self.decompress(self.prefix[0], payload)?;
+        self.hold(message.len())?;
+        self.state = match self.shape {
+            Shape::BidiStream => State::Prefix { received: 0 },
+            Shape::Unary | Shape::ServerStream => State::Draining { message_bytes: message.len(), pending: None },
+        };
+        Ok(match self.charge.take() {
+            Some(charge) => memory::attach(message, charge.complete()),
+            None => message,
+        })
+    }
+
+    /// Returns the length in the last prefix.
+    pub(super) fn last_length(&self) -> usize {
+        let [_, length @ ..] = self.prefix;
+        u32::from_be_bytes(length) as usize
+    }
+
+    /// Discards the rest of the body. Responding while the client is still sending resets the stream, and hyper closes a
+    /// connection as abusive after a thousand such resets.
+    pub(super) async fn drain(&mut self) {
+        poll_fn(|cx| self.poll_drain(cx)).await;
+    }
+
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let drained = loop {
+            self.chunk = Bytes::new();
+            match self.poll_chunk(cx) {
+                Poll::Ready(Ok(true)) => {}
+                outcome => break outcome.map(drop),
+            }
+        };
+        // Only the client can free the message while the call waits here.
+        if let (State::Draining { message_bytes, pending }, Some((_, connection))) = (&mut self.state, &self.payer) {
+            *pending = drained.is_pending().then(|| connection.backlog().add(*message_bytes));
+        }
+        drained
+    }
+
+    /// Waits until `chunk` has data. Returns false at the end of the body.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Status>> {
+        while self.chunk.is_empty() && !self.ended {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                None => self.ended = true,
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => self.chunk = data,
+                    Err(frame) => self.trailers = frame.into_trailers().ok().map(Box::new),
+                },
+                // The stream was reset or the connection broke, so this status is never delivered.
+                Some(Err(_)) => return Poll::Ready(Err(Status::new(Code::Canceled, "context canceled"))),
+            }
+        }
+        Poll::Ready(Ok(!self.chunk.is_empty()))
+    }
+
+    /// Takes up to `bytes` from `chunk`. An empty remainder does not keep the frame's buffer alive.
+    fn take(&mut self, bytes: usize) -> Bytes {
+        if bytes < self.chunk.len() { self.chunk.split_to(bytes) } else { std::mem::take(&mut self.chunk) }
+    }
+
+    fn hold(&mut self, bytes: usize) -> Result<(), Status> {
+        if let Some((api, connection)) = self.payer.as_ref().filter(|_| bytes > UNCHARGED_BYTES) {
+            self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())).grow_to(bytes)?;
+        }
+        Ok(())
+    }
+
+    fn decompress(&self, flag: u8, message: Bytes) -> Result<Bytes, Status> {
+        match flag {
+            0 => Ok(message),
+            1 if self.encoding.as_deref() == Some("gzip") => inflate(&message, self.max_bytes),
+            1 => Err(match self.encoding.as_deref() {
+                None | Some("" | "identity") => {
+                    Status::new(Code::Internal, "grpc: compressed flag set with identity or empty encoding")
+                }
+                Some(encoding) => no_decompressor(encoding),
+            }),
+            other => Err(Status::with(Code::Internal, format!("grpc: received unexpected payload format {other}"))),
+        }
+    }
+
+    /// Returns grpc-go's error if the body must not end here.
+    fn check_end(&self) -> Result<(), Status> {
+        match (&self.state, self.shape) {
+            (State::Prefix { received: 0 }, Shape::Unary) => Err(Status::new(Code::Unknown, "EOF")),
+            (State::Prefix { received: 0 }, _) => Ok(()),
+            (_, Shape::Unary) => Err(Status::new(Code::Unknown, "unexpected EOF")),
+            _ => Err(Status::new(Code::Internal, "unexpected EOF")),
+        }
+    }
+}
+
+/// The compression that a request announces.
+#[must_use]
+pub fn encoding(headers: &HeaderMap) -> Option<String> {
+    headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).map(str::to_owned)
+}
+
+/// Inflates a gzip message, and stops one byte beyond `max`. The error texts are those of grpc-go.
+fn inflate(message: &[u8], max: usize) -> Result<Bytes, Status> {
+    let mut inflated = Vec::new();
+    let mut decoder = flate2::bufread::MultiGzDecoder::new(message).take((max as u64).saturating_add(1));
+    if let Err(error) = decoder.read_to_end(&mut inflated) {
+        return Err(Status::with(Code::Internal, format!("grpc: failed to decompress the message: {error}")));
+    }
+    if inflated.len() > max {
+        let text = format!("grpc: received message after decompression larger than max {max}");
+        return Err(Status::with(Code::ResourceExhausted, text));
+    }
+    Ok(inflated.into_boxed_slice().into())
+}
