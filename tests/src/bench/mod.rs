@@ -32,6 +32,7 @@ pub mod queues;
 pub mod report;
 mod sample;
 pub mod size;
+pub mod stacks;
 mod storms;
 mod three;
 

@@ -27,11 +27,19 @@ struct Args {
     /// Regenerate tables and charts from existing samples without measuring.
     #[arg(long, requires = "out")]
     again: bool,
+    /// Instead, print the CPU time per put and per get on both HTTP/2 stacks. CONCLAVE_BIN names the server.
+    #[arg(long, conflicts_with_all = ["page", "out"])]
+    stacks: bool,
 }
 
 fn main() -> Result<()> {
-    let Args { seconds, rounds, page: chosen, only, out, again } = Args::parse();
+    let Args { seconds, rounds, page: chosen, only, out, again, stacks } = Args::parse();
     let plan = Plan { seconds, rounds, only };
+    if stacks {
+        bench::must_be_measurable()?;
+        print!("{}", bench::stacks::run(&plan)?);
+        return Ok(());
+    }
     for (name, run) in PAGES.into_iter().filter(|(name, _)| chosen.is_empty() || chosen.iter().any(|one| one == name)) {
         let page = match &out {
             Some(folder) if again => Page::read(folder, name)?,
