@@ -87,19 +87,23 @@ impl Default for Answers {
 impl Answers {
     pub(super) fn get(&self, key: &Key, seen: &Seen) -> Option<Bytes> {
         let found = self.cache.borrow().get(key).cloned();
-        let overwritten = |answer: &Answer| {
-            let newer = |write: &Write| write.revision > answer.revision && write.range.meets(&answer.range);
-            self.writes.borrow().iter().any(newer)
-        };
         let is_good = |answer: &Answer| answer.at.elapsed() < FRESH && answer.revision >= seen.revision();
-        let good = found.filter(|answer| is_good(answer) && !overwritten(answer));
+        let good = found.filter(|answer| is_good(answer) && !self.is_overwritten(answer));
         let count = if good.is_some() { &self.hits } else { &self.misses };
         count.set(count.get() + 1);
-        good.map(|answer| answer.message)
+        good.inspect(|answer| seen.see(answer.revision)).map(|answer| answer.message)
+    }
+
+    fn is_overwritten(&self, answer: &Answer) -> bool {
+        self.writes.borrow().iter().any(|write| write.revision > answer.revision && write.range.meets(&answer.range))
     }
 
     pub(super) fn put(&self, key: Key, range: Range, message: Bytes, revision: i64) {
-        self.cache.borrow_mut().insert(key, Answer { range, message, revision, at: Instant::now() });
+        let answer = Answer { range, message, revision, at: Instant::now() };
+        // It would outlive the record of the write that replaced it.
+        if !self.is_overwritten(&answer) {
+            self.cache.borrow_mut().insert(key, answer);
+        }
     }
 
     /// Records a write. `revision` is `None` if the outcome is unknown.
@@ -110,7 +114,7 @@ impl Answers {
             writes.pop_front();
         }
         if writes.len() + ranges.len() > WRITES {
-            writes.clear();
+            let revision = writes.drain(..).map(|write| write.revision).fold(revision, i64::max);
             writes.push_back(Write { range: Range(Bytes::new(), Bytes::from_static(b"\0")), revision, at });
         } else {
             writes.extend(ranges.into_iter().map(|range| Write { range, revision, at }));
@@ -125,6 +129,31 @@ impl Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn cache(answers: &Answers, name: &'static str, revision: i64) -> Key {
+        let key = (Who::default(), Bytes::from(name));
+        // A time in the future keeps the entry fresh however slowly the test runs.
+        let at = Instant::now() + Duration::from_secs(3_600);
+        let answer = Answer { range: Range(name.into(), Bytes::new()), message: name.into(), revision, at };
+        answers.cache.borrow_mut().insert(key.clone(), answer);
+        key
+    }
+
+    #[test]
+    fn a_cache_hit_is_not_followed_by_an_older_one() {
+        let (answers, seen) = (Answers::default(), Seen::default());
+        let (old, new) = (cache(&answers, "old", 5), cache(&answers, "new", 9));
+        assert!(answers.get(&old, &seen).is_some() && answers.get(&new, &seen).is_some());
+        assert_eq!(answers.get(&old, &seen), None);
+    }
+
+    #[test]
+    fn a_response_that_a_write_overtook_is_not_cached() {
+        let (answers, range) = (Answers::default(), Range("a".into(), Bytes::new()));
+        answers.written(vec![range.clone()], Some(8));
+        answers.put((Who::default(), Bytes::new()), range, Bytes::new(), 7);
+        assert_eq!(answers.count(), 0);
+    }
 
     #[test]
     fn the_cache_never_returns_an_older_revision_to_a_client() {

@@ -158,7 +158,11 @@ impl Proxy {
             _ => {
                 let message = self.inward(path, message)?;
                 let written = written(path, &message)?;
-                let reply = self.ask(path, &parts.headers, message).await;
+                let reply = if path == TXN && written.is_empty() {
+                    self.read(path, &parts.headers, message, seen).await
+                } else {
+                    self.ask(path, &parts.headers, message).await
+                };
                 let revision = reply.as_ref().ok().map(revision_of);
                 self.answers.written(written, revision);
                 seen.see(revision.unwrap_or_default());
@@ -171,6 +175,19 @@ impl Proxy {
         self.upstream.ask(path, headers, message, self.options.max_receive_bytes).await
     }
 
+    /// Makes a read-only call. With ordering, its response is no older than any that the connection had when it began.
+    async fn read(&self, path: &str, headers: &HeaderMap, message: Bytes, seen: &Seen) -> Result<Bytes, Status> {
+        let min_revision = seen.revision();
+        // Members are chosen round-robin, so each retry goes to another one.
+        for _ in 0..self.upstream.count().max(1) {
+            let reply = self.ask(path, headers, message.clone()).await?;
+            if !self.options.ordered || revision_of(&reply) >= min_revision {
+                return Ok(reply);
+            }
+        }
+        Err(Status::new(Code::Unavailable, "conclave: no member has reached the revision that this client has seen"))
+    }
+
     async fn range(&self, headers: &HeaderMap, mut request: pb::RangeRequest, seen: &Seen) -> Result<Bytes, Status> {
         self.namespace.range(&mut request.key, &mut request.range_end);
         let message = Bytes::from(request.encode_to_vec());
@@ -180,18 +197,8 @@ impl Proxy {
         if serializable && let Some(answer) = self.answers.get(&key, seen) {
             return Ok(answer);
         }
-        let mut reply = self.ask(RANGE, headers, message.clone()).await?;
-        // Members are chosen round-robin, so each retry goes to another one.
-        for _ in 1..self.upstream.count() {
-            if !self.options.ordered || !serializable || revision_of(&reply) >= seen.revision() {
-                break;
-            }
-            reply = self.ask(RANGE, headers, message.clone()).await?;
-        }
+        let reply = self.read(RANGE, headers, message, seen).await?;
         let revision = revision_of(&reply);
-        if self.options.ordered && revision < seen.revision() {
-            return Err(Status::new(Code::Unavailable, "conclave: every member trails what this client has seen"));
-        }
         seen.see(revision);
         let reply = self.outward(RANGE, reply)?;
         self.answers.put(key, range, reply.clone(), revision);

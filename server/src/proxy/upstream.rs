@@ -72,7 +72,7 @@ impl Body for Outward {
 /// The members of a cluster.
 pub struct Upstream {
     endpoints: Endpoints,
-    tls: Option<TlsConnector>,
+    tls: Option<ClientConfig>,
     pings: Option<Pings>,
     /// One per endpoint. The connecting task holds the lock while others wait.
     connections: Vec<Mutex<Option<Connection>>>,
@@ -109,10 +109,6 @@ fn unavailable(why: &str) -> Status {
 impl Upstream {
     #[must_use]
     pub fn new(endpoints: Endpoints, tls: Option<ClientConfig>, pings: Option<Pings>) -> Self {
-        let tls = tls.map(|mut config| {
-            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-            TlsConnector::from(Arc::new(config))
-        });
         let connections = (0..endpoints.count()).map(|_| Mutex::default()).collect();
         Self { endpoints, tls, pings, connections }
     }
@@ -121,12 +117,15 @@ impl Upstream {
         self.endpoints.count()
     }
 
-    async fn connect(&self, url: &Url) -> io::Result<Box<dyn Duplex>> {
+    /// Offers only `protocol` in ALPN, because a server expects the protocol that it selects.
+    async fn connect(&self, url: &Url, protocol: &str) -> io::Result<Box<dyn Duplex>> {
         let stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
         stream.set_nodelay(true)?;
         let Some(tls) = self.tls.as_ref().filter(|_| url.tls) else { return Ok(Box::new(stream)) };
         let name = ServerName::try_from(url.host.clone()).map_err(io::Error::other)?;
-        Ok(Box::new(tls.connect(name, stream).await?))
+        let mut config = tls.clone();
+        config.alpn_protocols = vec![protocol.into()];
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
     }
 
     async fn connected(&self, number: usize) -> Result<Connection, String> {
@@ -145,7 +144,7 @@ impl Upstream {
             builder.keep_alive_interval(interval).keep_alive_timeout(patience).keep_alive_while_idle(when_idle);
         }
         let connecting = async {
-            let stream = self.connect(self.endpoints.url(number)).await.map_err(|error| error.to_string())?;
+            let stream = self.connect(self.endpoints.url(number), "h2").await.map_err(|error| error.to_string())?;
             builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let (sender, connection) =
@@ -231,7 +230,7 @@ impl Upstream {
         for number in self.endpoints.order() {
             let url = self.endpoints.url(number);
             let asking = async {
-                let stream = self.connect(url).await.map_err(|error| error.to_string())?;
+                let stream = self.connect(url, "http/1.1").await.map_err(|error| error.to_string())?;
                 let made = http1::handshake(TokioIo::new(stream)).await;
                 let (mut sender, connection) = made.map_err(|error| error.to_string())?;
                 tokio::task::spawn_local(connection);

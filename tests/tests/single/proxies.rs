@@ -311,3 +311,36 @@ async fn a_slow_watcher_catches_up() -> Result<()> {
     ensure!(told(&mut late).await? == expected);
     Ok(())
 }
+
+/// etcd speaks the protocol that ALPN selected, so the proxy must not offer HTTP/2 for an HTTP/1.1 request.
+#[test]
+fn metrics_are_fetched_from_a_member_over_tls() -> Result<()> {
+    let certificates = Papers::new()?;
+    for kind in [Kind::Etcd, Kind::Conclave] {
+        let server = secure(kind, certificates.flags("", &certificates.good, false))?;
+        let flags = Ctl::new(server.client, &certificates, None).flags;
+        let proxy = start(Kind::Conclave, "grpc-proxy", &format!("https://{}", server.client), &[&flags[1]])?;
+        let (_, page) = get(proxy.address, "/metrics")?;
+        ensure!(page.contains("etcd_server_"), "{kind:?}: {page}");
+    }
+    Ok(())
+}
+
+/// Two separate members stand in for a leader and a follower that lags.
+#[tokio::test]
+async fn ordered_reads_skip_a_member_that_lags() -> Result<()> {
+    let member = || Server::start(Kind::Conclave, &Options::default());
+    let members = [member()?, member()?];
+    let endpoints = format!("{},{}", members[0].client, members[1].client);
+    let proxy = start(Kind::Conclave, "grpc-proxy", &endpoints, &["--experimental-serializable-ordering"])?;
+    let mut client = Client::connect(&format!("http://{}", proxy.address)).await?;
+    client.kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await?;
+    let range = pb::RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
+    let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range.clone())) };
+    for _ in &members {
+        let response = client.kv.txn(pb::TxnRequest { success: vec![read.clone()], ..Default::default() }).await?;
+        assert_eq!(response.get_ref().header.map(|header| header.revision), Some(2));
+    }
+    assert_eq!(client.kv.range(range).await?.get_ref().count, 1);
+    Ok(())
+}
