@@ -16,7 +16,7 @@ pub struct Incoming(Rc<RefCell<Inbox>>);
 
 /// The call was reset, or its connection ended, before all of its body had come.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the call ended before its request did")]
+#[error("the stream closed before the request was complete")]
 pub struct Cancelled;
 
 /// The connection's half of a body.

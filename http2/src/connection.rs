@@ -44,7 +44,10 @@ enum Parting {
 impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     pub(crate) fn new(limits: Limits, call: F) -> Self {
         let windows = [limits.stream_window, limits.connection_window];
-        assert!(windows.iter().all(|window| (window::INITIAL..=LARGEST).contains(window)), "windows of {windows:?}");
+        assert!(
+            windows.iter().all(|window| (window::INITIAL..=LARGEST).contains(window)),
+            "invalid window sizes {windows:?}"
+        );
         let settings = [
             (setting::MAX_CONCURRENT_STREAMS, limits.streams),
             (setting::INITIAL_WINDOW_SIZE, limits.stream_window),
@@ -60,7 +63,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
 
     /// Handles a complete header block.
     pub(crate) fn headers(&mut self, id: u32, fields: Fields, ends: bool) -> Result<()> {
-        demand(id % 2 == 1, Code::Protocol, "a stream that is the server's to open")?;
+        demand(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
         if id <= self.newest {
             return match self.streams.get(id) {
                 Some((stream, _)) if stream.inward.has_ended() => self.refuse(id, Code::StreamClosed),
@@ -97,7 +100,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     /// Handles a DATA frame. `counted` is its length including padding.
     pub(crate) fn data(&mut self, id: u32, data: &[u8], counted: usize, ends: bool) -> Result<()> {
         self.was_opened(id)?;
-        demand(self.window.admit(counted), Code::FlowControl, "more data than the window admits")?;
+        demand(self.window.admit(counted), Code::FlowControl, "data exceeds the flow-control window")?;
         let Some((stream, _)) = self.streams.get(id) else {
             self.window.free(counted);
             return if id <= self.forgiven { Ok(()) } else { self.refuse(id, Code::StreamClosed) };
@@ -125,8 +128,8 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     pub(crate) fn grant(&mut self, id: u32, bytes: u32) -> Result<()> {
         if id == 0 {
             self.out.window += i64::from(bytes);
-            demand(bytes > 0, Code::Protocol, "a window that grows by nothing")?;
-            return demand(self.out.window <= LARGEST.into(), Code::FlowControl, "a window that is too large");
+            demand(bytes > 0, Code::Protocol, "window increment is zero")?;
+            return demand(self.out.window <= LARGEST.into(), Code::FlowControl, "flow-control window is too large");
         }
         self.was_opened(id)?;
         let Some((stream, waker)) = self.streams.get(id) else { return Ok(()) };
@@ -142,7 +145,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     /// The initial window has grown, and with it that of every stream (RFC 9113, 6.9.2).
     pub(crate) fn widen(&mut self) -> Result<()> {
         for (stream, waker) in self.streams.all() {
-            demand(stream.grant(0, &self.out), Code::FlowControl, "a window that is too large")?;
+            demand(stream.grant(0, &self.out), Code::FlowControl, "flow-control window is too large")?;
             if stream.has_unsent() {
                 waker.wake_by_ref();
             }
@@ -151,7 +154,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     }
 
     fn was_opened(&self, id: u32) -> Result<()> {
-        demand(id % 2 == 1 && id <= self.newest, Code::Protocol, "a frame of a stream that was never opened")
+        demand(id % 2 == 1 && id <= self.newest, Code::Protocol, "frame on an idle stream")
     }
 
     /// Raises a stream error (RFC 9113, 5.4.2).

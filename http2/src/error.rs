@@ -20,7 +20,7 @@ pub enum Error {
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The server sent GOAWAY with this code and debug data.
-    #[error("the client was sent away: {1} ({0:?})")]
+    #[error("closed the connection with GOAWAY: {1} ({0:?})")]
     SentAway(Code, &'static str),
 }
 

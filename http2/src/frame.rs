@@ -81,8 +81,8 @@ impl Head {
             kind::WINDOW_UPDATE => (true, length == 4),
             _ => (true, true),
         };
-        demand(placed, Code::Protocol, "a frame that has no place on its stream")?;
-        demand(sized && length <= MAX_PAYLOAD, Code::FrameSize, "a frame of a wrong size")
+        demand(placed, Code::Protocol, "frame type is not allowed on this stream")?;
+        demand(sized && length <= MAX_PAYLOAD, Code::FrameSize, "invalid frame size")
     }
 
     /// Strips the padding from a DATA or HEADERS payload.
@@ -91,7 +91,7 @@ impl Head {
             return Ok(payload);
         }
         let padding = payload.first().map_or(0, |padding| usize::from(*padding));
-        demand(padding < payload.len(), Code::Protocol, "more padding than frame")?;
+        demand(padding < payload.len(), Code::Protocol, "padding exceeds the frame length")?;
         Ok(&payload[1..payload.len() - padding])
     }
 }

@@ -37,11 +37,11 @@ pub fn frames(mut input: &[u8]) {
         turns.extend((kind & 0x80 != 0).then(Vec::new));
         let payload = payload.repeat(if kind & 0x40 != 0 { 64 } else { 1 });
         let head = Head { length: payload.len(), kind: kind & 0x0f, flags, stream: stream.into() };
-        turns.last_mut().expect("there is a first one").extend([&head.bytes()[..], &payload].concat());
+        turns.last_mut().expect("the input is not empty").extend([&head.bytes()[..], &payload].concat());
     }
     let (whole, cut) = (converse(&turns, usize::MAX), converse(&turns, 7));
     // SETTINGS frames in one read are applied together, which can reorder blocked output.
-    assert!(whole == cut || check(&whole).max(check(&cut)) > 2, "it matters how bytes are cut");
+    assert!(whole == cut || check(&whole).max(check(&cut)) > 2, "the result depends on how the input is split");
     check(&whole);
 }
 
@@ -61,7 +61,7 @@ fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
         connection.run(|_| true);
         let held: usize = connection.streams.all().map(|(stream, _)| stream.inward.held).sum();
         assert!(held <= LIMITS.connection_window as usize && connection.streams.count() <= LIMITS.streams as usize);
-        assert!(connection.out.window >= 0, "more was sent than the client takes");
+        assert!(connection.out.window >= 0, "output exceeds the client's limit");
     }
     receiver.connection.end(None).unwritten().to_vec()
 }
@@ -70,11 +70,11 @@ fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
 fn check(mut said: &[u8]) -> usize {
     let (mut ended, mut settings) = (BTreeSet::new(), 0);
     while !said.is_empty() {
-        let head = Head::read(said).expect("a whole head");
-        head.check().expect("a proper frame");
+        let head = Head::read(said).expect("a complete frame header");
+        head.check().expect("a valid frame");
         said = &said[HEAD + head.length..];
         let speaks = matches!(head.kind, kind::DATA | kind::HEADERS);
-        assert!(!speaks || !ended.contains(&head.stream), "{head:?} behind the end");
+        assert!(!speaks || !ended.contains(&head.stream), "{head:?} after the end");
         if head.kind == kind::RST_STREAM || (speaks && head.has(flag::END_STREAM)) {
             ended.insert(head.stream);
         }

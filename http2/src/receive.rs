@@ -42,7 +42,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
     /// Processes input. Must not be called again after an error.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<()> {
         let seen = ..self.preface.len().min(bytes.len());
-        demand(self.preface.split_off(seen) == bytes.split_off(seen), Code::Protocol, "this is not HTTP/2")?;
+        demand(self.preface.split_off(seen) == bytes.split_off(seen), Code::Protocol, "invalid connection preface")?;
         let initial_window = self.connection.out.initial_window;
         while !bytes.is_empty() {
             if self.partial.is_empty()
@@ -64,12 +64,12 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
     }
 
     fn frame(&mut self, whole: &[u8]) -> Result<()> {
-        let (head, payload) = (Head::read(whole).expect("it is whole"), &whole[HEAD..]);
+        let (head, payload) = (Head::read(whole).expect("the frame is complete"), &whole[HEAD..]);
         self.has_settings |= head.kind == kind::SETTINGS;
-        demand(self.has_settings, Code::Protocol, "no settings behind the preface")?;
+        demand(self.has_settings, Code::Protocol, "expected SETTINGS after the preface")?;
         if let Some(block) = self.unended.take() {
             let continues = head.kind == kind::CONTINUATION && head.stream == block.first.stream;
-            demand(continues, Code::Protocol, "a frame in the middle of headers")?;
+            demand(continues, Code::Protocol, "expected CONTINUATION")?;
             return self.continuation(block, head, payload);
         }
         let connection = &mut self.connection;
@@ -78,7 +78,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
                 connection.data(head.stream, head.unpadded(payload)?, head.length, head.has(flag::END_STREAM))?
             }
             kind::HEADERS => self.headers(head, head.unpadded(payload)?)?,
-            kind::CONTINUATION => demand(false, Code::Protocol, "a continuation of nothing")?,
+            kind::CONTINUATION => demand(false, Code::Protocol, "unexpected CONTINUATION")?,
             kind::PRIORITY => _ = behind_priority(head, payload)?,
             kind::RST_STREAM => connection.cancel(head.stream)?,
             kind::SETTINGS if !head.has(flag::ACK) => self.settings(payload)?,
@@ -115,7 +115,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
     fn block(&mut self, first: Head, bytes: &[u8]) -> Result<()> {
         let mut fields = Fields::new(self.connection.limits.header_bytes);
         let decoded = self.decoder.decode(bytes, |field| fields.add(field));
-        demand(decoded.is_some(), Code::Compression, "headers that cannot be read, or are far too large")?;
+        demand(decoded.is_some(), Code::Compression, "header block is malformed or too large")?;
         self.connection.headers(first.stream, fields, first.has(flag::END_STREAM))
     }
 
@@ -126,13 +126,17 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
             let value = u32::from_be_bytes(value);
             match u16::from_be_bytes([a, b]) {
                 setting::HEADER_TABLE_SIZE => out.encoder.limit(value),
-                setting::ENABLE_PUSH => demand(value <= 1, Code::Protocol, "push is neither on nor off")?,
+                setting::ENABLE_PUSH => demand(value <= 1, Code::Protocol, "invalid SETTINGS_ENABLE_PUSH")?,
                 setting::INITIAL_WINDOW_SIZE => {
-                    demand(value <= LARGEST, Code::FlowControl, "a window that is too large")?;
+                    demand(value <= LARGEST, Code::FlowControl, "flow-control window is too large")?;
                     out.initial_window = value.into();
                 }
                 setting::MAX_FRAME_SIZE => {
-                    demand((MAX_PAYLOAD..1 << 24).contains(&(value as usize)), Code::Protocol, "no size for frames")?;
+                    demand(
+                        (MAX_PAYLOAD..1 << 24).contains(&(value as usize)),
+                        Code::Protocol,
+                        "invalid SETTINGS_MAX_FRAME_SIZE",
+                    )?;
                 }
                 _ => {}
             }
@@ -148,7 +152,7 @@ fn needed(beginning: &[u8]) -> Result<usize> {
 }
 
 fn behind_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
-    demand(payload.len() >= 5, Code::FrameSize, "half a priority")?;
-    demand(frame::number(payload) != head.stream, Code::Protocol, "a stream that depends on itself")?;
+    demand(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
+    demand(frame::number(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
     Ok(&payload[5..])
 }

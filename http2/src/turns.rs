@@ -188,7 +188,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Answer
             }
             let now = Instant::now();
             if now >= due {
-                demand(self.pinged.replace(now).is_none(), Code::NoError, "no answer to a ping")?;
+                demand(self.pinged.replace(now).is_none(), Code::NoError, "keepalive ping timed out")?;
                 out.frame(kind::PING, 0, 0, &[0; 8]);
             }
         }

@@ -29,7 +29,7 @@ impl Window {
     pub(crate) fn update(&mut self) -> Option<u32> {
         (self.freed > self.open / 2).then(|| {
             self.open += self.freed;
-            u32::try_from(std::mem::take(&mut self.freed)).expect("no more is freed than was admitted")
+            u32::try_from(std::mem::take(&mut self.freed)).expect("released bytes never exceed received bytes")
         })
     }
 }

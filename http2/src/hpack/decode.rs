@@ -61,7 +61,7 @@ impl Decoder {
     /// An entry that is larger than the table empties it (section 4.4).
     fn evict(&mut self) {
         while self.size > self.capacity {
-            self.size -= self.table.pop_back().expect("the size is that of the entries").size;
+            self.size -= self.table.pop_back().expect("a table with a nonzero size has entries").size;
         }
     }
 }

@@ -68,7 +68,7 @@ pub(super) static STATIC: LazyLock<[Field; STATIC_ENTRIES]> = LazyLock::new(|| {
         transfer-encoding|user-agent|vary|via|www-authenticate"
         .split('|');
     std::array::from_fn(|_| {
-        let entry = entries.next().expect("there are as many");
+        let entry = entries.next().expect("the static table has this many entries");
         let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
         Field::new(name.into(), value.into())
     })

@@ -21,7 +21,7 @@ pub(super) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
         Ok(AlarmAction::Activate) => true,
         Ok(AlarmAction::Deactivate) => false,
         // etcd applies such a request on every member, then crashes in the handler.
-        Err(_) => return Err(Status::new(Code::InvalidArgument, "conclave: unknown action on an alarm")),
+        Err(_) => return Err(Status::new(Code::InvalidArgument, "conclave: unknown alarm action")),
     };
     let command = entry::Alarm { r#type: request.alarm, member: request.member_id, raised };
     let caller = api.permit(&metadata, &Request::Root).await?;

@@ -151,7 +151,7 @@ impl Record {
     fn line(&self, now: &str, told: &Told, stream: Option<&str>, what: &What, outcome: Outcome<'_>) -> String {
         let mut line = format!("{{\"v\":{VERSION},\"ts\":\"{now}\",\"member\":\"{:x}\"", self.member.0);
         let mut field = |name, value: &dyn fmt::Display| {
-            write!(line, ",\"{name}\":{value}").expect("a String takes whatever is written");
+            write!(line, ",\"{name}\":{value}").expect("writing to a String cannot fail");
         };
         if let Some(origin) = self.origin {
             field("from", &format_args!("\"{origin}\""));

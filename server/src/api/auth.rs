@@ -159,7 +159,7 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
                 let header = Some(api.header(revision, term));
                 return Ok(codec::encode(&pb::AuthenticateResponse { header, token: tokens::whole(&random, index) }));
             }
-            Ok(_) => unreachable!("apply answers who showed a password with a token's index"),
+            Ok(_) => unreachable!("applying Authenticate returns a token index"),
             Err(Error::AuthOldRevision) => {}
             Err(error) => return Err(error.into()),
         }

@@ -95,7 +95,7 @@ pub(super) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata
 pub(super) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Status> {
     let answer = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
     let Answer { reply: Reply::Members(members), term, .. } = answer else {
-        unreachable!("apply answers a change of members with all of them");
+        unreachable!("applying a membership change returns the member list");
     };
     Ok((term, listed(members)))
 }

@@ -31,7 +31,7 @@ const INLINE_TXN_BYTES: usize = 1 << 20;
 macro_rules! headed {
     ($api:expr, $answer:expr, $variant:ident) => {{
         let crate::node::Answer { reply: crate::state::Reply::$variant(mut response), revision, term } = $answer else {
-            unreachable!(concat!("apply answers a command with the reply of its kind: ", stringify!($variant)));
+            unreachable!(concat!("apply must return this reply type: ", stringify!($variant)));
         };
         // Keep a revision that apply set: a txn that changed nothing reports its starting revision.
         let revision = response.header.as_ref().map_or(revision.0, |header| header.revision);

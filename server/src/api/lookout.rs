@@ -74,7 +74,7 @@ impl<'a> Lookout<'a> {
 
     fn take_in(&mut self, frame: Frame) -> Result<(), Error> {
         // The body lacks only the watch ID, and this stream has a single watcher.
-        let response = pb::WatchResponse::decode(frame.body).expect("the hub's own encoding");
+        let response = pb::WatchResponse::decode(frame.body).expect("the watch hub encodes valid responses");
         if response.canceled && response.created {
             return Err(Error::RequestTooManyRequests);
         }

@@ -43,7 +43,7 @@ impl Passwords {
         let hashed = self.threads.run(move || bcrypt::hash(password, cost)).await?;
         hashed
             .map(Bytes::from)
-            .map_err(|error| Status::with(Code::Unknown, format!("conclave: no hash was made: {error}")))
+            .map_err(|error| Status::with(Code::Unknown, format!("conclave: cannot hash the password: {error}")))
     }
 
     /// Whether the password is the user's.

@@ -47,7 +47,7 @@ impl Drop for Held {
         let left_ms = self.hold.terms().left_when_broken_ms();
         tokio::task::spawn_local(async move {
             if let Err(error) = api.handle.session_broke(session, stream, left_ms).await {
-                tracing::debug!(%error, session = session.0, "a session whose stream broke lives until its lease ends");
+                tracing::debug!(%error, session = session.0, "cannot report a broken session stream; the session lasts until its lease expires");
             }
         });
     }
@@ -58,7 +58,7 @@ type Renewed = (u64, Result<Option<i64>, Error>);
 
 impl Held {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).expect("a stream is younger than the universe")
+        u64::try_from(self.began.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
     }
 
     fn renewal(&self) -> Fuse<impl Future<Output = Renewed> + use<>> {
@@ -67,7 +67,8 @@ impl Held {
     }
 
     fn answer(&self, beat: u64) -> HoldResponse {
-        let safe_ms = i64::try_from(self.hold.safe_ms(self.now_ms())).expect("it is below the grace");
+        let safe_ms =
+            i64::try_from(self.hold.safe_ms(self.now_ms())).expect("the safe time is less than the grace period");
         let header = Some(self.api.current_header());
         HoldResponse { header, session: self.session.0, beat, safe_ms, ended: false }
     }

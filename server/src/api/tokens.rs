@@ -14,7 +14,7 @@ const LENGTH: usize = 24;
 /// The random part of a new token, and its hash.
 pub(super) fn draw() -> (String, TokenHash) {
     let mut rng = rand::rng();
-    let letter = |_| char::from(*LETTERS.choose(&mut rng).expect("there are letters"));
+    let letter = |_| char::from(*LETTERS.choose(&mut rng).expect("the alphabet is not empty"));
     let random: String = (0..LENGTH).map(letter).collect();
     let hash = hash(random.as_bytes());
     (random, hash)

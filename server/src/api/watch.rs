@@ -54,7 +54,7 @@ impl<'a> Stream<'a> {
 
 impl Drop for Stream<'_> {
     fn drop(&mut self) {
-        assert!(self.inbox.send(Input::Close { stream: self.id }), "the inbox always takes a Close");
+        assert!(self.inbox.send(Input::Close { stream: self.id }), "the inbox always accepts Close");
     }
 }
 

@@ -116,7 +116,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
             forgotten += data.len();
         }
         let most = self.most;
-        let text = format!("conclave: the body is larger than {most} bytes, which --max-request-bytes decides");
+        let text = format!("conclave: the body is larger than {most} bytes; send less or raise --max-request-bytes");
         Status::with(Code::ResourceExhausted, text)
     }
 }

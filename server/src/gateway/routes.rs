@@ -86,16 +86,16 @@ impl Routes {
     /// Panics only if the built-in descriptors lack a route's method, which the tests rule out.
     #[must_use]
     pub fn load() -> Self {
-        let pool = DescriptorPool::decode(DESCRIPTORS).expect("what the compiler of the wire types wrote");
+        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors");
         let route = |(path, method): &(&'static str, Method)| {
-            let service = pool.get_service_by_name(method.service()).expect("a service of the wire contract");
+            let service = pool.get_service_by_name(method.service()).expect("every service has a descriptor");
             let described = service.methods().find(|described| described.name() == method.name());
-            let described = described.expect("a method of the wire contract");
+            let described = described.expect("every method has a descriptor");
             let uri = format!("/{}/{}", method.service(), method.name());
             Route {
                 path,
                 method: *method,
-                uri: uri.parse().expect("names have no letters that a path may not have"),
+                uri: uri.parse().expect("method names are valid in a URI"),
                 asked: described.input(),
                 answered: described.output(),
             }

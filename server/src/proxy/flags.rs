@@ -6,17 +6,17 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::config;
 
-/// What stands behind the program's name.
+/// The proxy subcommands.
 #[derive(Debug, Parser)]
 #[command(name = "conclave", disable_version_flag = true)]
-#[expect(clippy::large_enum_variant, reason = "there is one, for a moment")]
+#[expect(clippy::large_enum_variant, reason = "only one value exists, during start-up")]
 pub enum Command {
-    /// Carries connections of clients to members, and looks at none of them.
+    /// Forward client TCP connections to members, without inspecting them.
     Gateway {
         #[command(subcommand)]
         start: Start<GatewayFlags>,
     },
-    /// Answers clients in place of members, and spares these what many clients ask alike.
+    /// Proxy gRPC calls to members, merging identical watches and caching serializable reads.
     GrpcProxy {
         #[command(subcommand)]
         start: Start<ProxyFlags>,
@@ -25,62 +25,62 @@ pub enum Command {
 
 #[derive(Debug, Subcommand)]
 pub enum Start<Flags: Args> {
-    /// Runs it until it is told to end.
+    /// Run the proxy until it is stopped.
     Start(Flags),
 }
 
-/// Where the members are.
+/// Options for finding the members.
 #[derive(Clone, Debug, Args)]
 pub struct Discover {
-    /// Members, separated by commas.
+    /// Comma-separated member addresses.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379", value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
-    /// The domain whose SRV records name the members, instead of --endpoints.
+    /// Domain whose SRV records list the members. Replaces --endpoints.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub discovery_srv: String,
-    /// What the records' names have behind `etcd-client`.
+    /// Suffix of the SRV service name, after `etcd-client`.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub discovery_srv_name: String,
-    /// Take members that the records name without TLS, too.
+    /// Also accept SRV records of members without TLS.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub insecure_discovery: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct GatewayFlags {
-    /// Where clients connect to.
+    /// Address to listen on for clients.
     #[arg(long, default_value = "127.0.0.1:23790", value_name = "HOST:PORT")]
     pub listen_addr: String,
     #[command(flatten)]
     pub discover: Discover,
-    /// How long a member that could not be reached comes last.
+    /// How long to prefer other members after a failed connection.
     #[arg(long, default_value = "1m0s", value_parser = duration)]
     pub retry_delay: Duration,
-    /// Who vouches for members that --discovery-srv finds.
+    /// CA file for verifying members found by --discovery-srv.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub trusted_ca_file: PathBuf,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ProxyFlags {
-    /// Where clients connect to.
+    /// Address to listen on for clients.
     #[arg(long, default_value = "127.0.0.1:23790", value_name = "HOST:PORT")]
     pub listen_addr: String,
     #[command(flatten)]
     pub discover: Discover,
-    /// Where clients reach this proxy, as it stands in the list of members; empty: the list is that of the members.
+    /// Address of this proxy in the member list. If empty, the real members are listed.
     #[arg(long, default_value = "127.0.0.1:23790", value_name = "HOST:PORT")]
     pub advertise_client_url: String,
-    /// Proxies with the same prefix find each other, and clients all of them.
+    /// Key prefix under which proxies register, so that clients can discover them.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub resolver_prefix: String,
-    /// Seconds after which a proxy that is gone is not found any more.
+    /// TTL of this proxy's registration, in seconds.
     #[arg(long, default_value_t = 0)]
     pub resolver_ttl: i64,
-    /// Stands in front of all keys of clients, who do not see it.
+    /// Prefix added to all keys, and hidden from clients.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub namespace: String,
-    /// An address for /metrics and /health alone, as a URL.
+    /// Additional URL that serves only /metrics and /health.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "URL")]
     pub metrics_addr: String,
     /// Largest message to members, in bytes.
@@ -89,16 +89,16 @@ pub struct ProxyFlags {
     /// Largest message from members, in bytes.
     #[arg(long, default_value_t = 2_147_483_647, value_name = "BYTES")]
     pub max_recv_bytes: usize,
-    /// Calls that a client may have under way on one connection.
+    /// Maximum concurrent calls per client connection.
     #[arg(long, default_value_t = 4_294_967_295)]
     pub max_concurrent_streams: u32,
-    /// Who speaks HTTP/2 with clients.
+    /// HTTP/2 implementation for client connections.
     #[arg(long, value_enum, default_value = "own")]
     pub http2: config::Http2,
-    /// No connection is answered with what is older than what it has seen.
+    /// Never return an older revision than the connection has already seen.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub experimental_serializable_ordering: bool,
-    /// More lines in the log.
+    /// Enable debug logging.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub debug: bool,
     #[command(flatten)]
@@ -111,7 +111,7 @@ pub struct ProxyFlags {
     pub others: Others,
 }
 
-/// What etcd's proxy has and this one does without.
+/// Flags of etcd's proxy that are not implemented.
 #[derive(Clone, Debug, Args)]
 pub struct Others {
     #[arg(long, default_value = "", hide = true)]
@@ -124,80 +124,80 @@ pub struct Others {
     pub enable_pprof: bool,
 }
 
-/// TLS towards members.
+/// TLS options for connections to members.
 #[derive(Clone, Debug, Args)]
 pub struct Members {
-    /// Shown to members. It must not name a user: all clients would be that user.
+    /// Certificate presented to members. It must not name a user, or all clients would act as that user.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub cert: PathBuf,
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub key: PathBuf,
-    /// Who vouches for members.
+    /// CA file for verifying members.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub cacert: PathBuf,
-    /// Trust any member. For tests.
+    /// Skip verification of member certificates. Use only for testing.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub insecure_skip_tls_verify: bool,
 }
 
-/// TLS towards clients.
+/// TLS options for client connections.
 #[derive(Clone, Debug, Args)]
 pub struct Clients {
-    /// Shown to clients.
+    /// Certificate presented to clients.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub cert_file: PathBuf,
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub key_file: PathBuf,
-    /// Who vouches for clients, which must show a certificate then.
+    /// CA file for verifying clients. If set, clients must present a certificate.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub trusted_ca_file: PathBuf,
-    /// Certificates of clients that were revoked.
+    /// Revocation list for client certificates.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "FILE", value_parser = path)]
     pub client_crl_file: PathBuf,
-    /// Make a certificate that nobody vouches for.
+    /// Generate a self-signed certificate.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub auto_tls: bool,
-    /// Oldest version of TLS: TLS1.2 or TLS1.3.
+    /// Minimum TLS version.
     #[arg(long, default_value = "TLS1.2", value_parser = ["TLS1.2", "TLS1.3"])]
     pub tls_min_version: String,
-    /// Newest version of TLS.
+    /// Maximum TLS version.
     #[arg(long, default_value = "", hide_default_value = true, value_parser = ["", "TLS1.2", "TLS1.3"])]
     pub tls_max_version: String,
-    /// Under Go's names, separated by commas; none: all.
+    /// Comma-separated cipher suites, by their Go names. All are allowed by default.
     #[arg(long, value_delimiter = ',')]
     pub listen_cipher_suites: Vec<String>,
-    /// Years for which that one is good.
+    /// Validity of the self-signed certificate, in years.
     #[arg(long, default_value_t = 1)]
     pub self_signed_cert_validity: u64,
-    /// Where it is kept.
-    #[arg(long, default_value = "default.proxy", value_name = "FOLDER", value_parser = path)]
+    /// Directory for the self-signed certificate.
+    #[arg(long, default_value = "default.proxy", value_name = "DIR", value_parser = path)]
     pub data_dir: PathBuf,
 }
 
-/// How connections are kept.
+/// Keepalive options.
 #[derive(Clone, Debug, Args)]
 pub struct Pings {
-    /// A client that pings more often is sent away.
+    /// Minimum interval between a client's pings. A client that pings more often is disconnected.
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub grpc_keepalive_min_time: Duration,
-    /// Clients are pinged so often; 0: never.
+    /// Interval between pings to clients. 0 disables them.
     #[arg(long, default_value = "2h0m0s", value_parser = duration)]
     pub grpc_keepalive_interval: Duration,
-    /// And given up if they do not answer for so long.
+    /// How long to wait for a client's ping response before disconnecting it.
     #[arg(long, default_value = "20s", value_parser = duration)]
     pub grpc_keepalive_timeout: Duration,
-    /// Members are pinged so often; 0: never.
+    /// Interval between pings to members. 0 disables them.
     #[arg(long, default_value = "0s", value_parser = duration)]
     pub dial_keepalive_time: Duration,
     #[arg(long, default_value = "20s", value_parser = duration)]
     pub dial_keepalive_timeout: Duration,
-    /// Members are pinged while nothing is asked of them, too.
+    /// Ping members even when no call is active.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, value_parser = boolean)]
     pub permit_without_stream: bool,
 }
 
-/// An empty one is none.
-#[expect(clippy::unnecessary_wraps, reason = "clap wants a Result")]
+/// Parses a path, which is empty if the flag is not set.
+#[expect(clippy::unnecessary_wraps, reason = "clap requires a Result")]
 fn path(text: &str) -> Result<PathBuf, String> {
     Ok(PathBuf::from(text))
 }
@@ -212,7 +212,7 @@ fn boolean(text: &str) -> Result<bool, String> {
 
 impl ProxyFlags {
     /// # Errors
-    /// In etcd's words, what contradicts itself.
+    /// Returns etcd's error for conflicting flags.
     pub fn check(&self) -> Result<(), String> {
         let (named, lasts) = (!self.resolver_prefix.is_empty(), self.resolver_ttl > 0);
         if named && !lasts {

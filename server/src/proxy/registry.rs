@@ -97,7 +97,7 @@ impl Proxy {
         let Some(registry) = &self.registry else { return };
         loop {
             if let Err(status) = self.stay(registry).await {
-                tracing::warn!(target: "conclave", error = %status.text, "this proxy is not among those that are found");
+                tracing::warn!(target: "conclave", error = %status.text, "cannot register this proxy; retrying");
             }
             sleep(PAUSE).await;
         }
@@ -108,10 +108,10 @@ impl Proxy {
         let grant = pb::LeaseGrantRequest { ttl: registry.ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =
             self.ask_for_itself("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
-        let about = serde_json::to_string(&About { name: host() }).expect("a name is JSON");
+        let about = serde_json::to_string(&About { name: host() }).expect("a string serializes to JSON");
         let entry = Entry { op: 0, addr: self.options.advertised.clone(), metadata: Some(about) };
         let mut put = pb::PutRequest { key: registry.key.clone(), lease: id, ..Default::default() };
-        put.value = serde_json::to_vec(&entry).expect("texts are JSON").into();
+        put.value = serde_json::to_vec(&entry).expect("strings serialize to JSON").into();
         self.namespace.put(&mut put);
         let _: pb::PutResponse = self.ask_for_itself("/etcdserverpb.KV/Put", &put).await?;
         tracing::info!(target: "conclave", addr = self.options.advertised, lease_ttl = ttl, "registered session with lease");

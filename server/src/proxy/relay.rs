@@ -25,7 +25,7 @@ pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<(
                 return Ok(());
             }
             Ok(Err(error)) => endpoints.failed(number, &error.to_string()),
-            Err(_) => endpoints.failed(number, "it does not answer"),
+            Err(_) => endpoints.failed(number, "connection timed out"),
         }
     }
     Err(io::ErrorKind::NotConnected.into())

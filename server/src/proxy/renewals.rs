@@ -163,7 +163,7 @@ impl Renewing {
 }
 
 fn gone() -> Status {
-    Status::new(Code::Unavailable, "conclave: the member that renewed leases is gone")
+    Status::new(Code::Unavailable, "conclave: lost the lease keep-alive stream to the member")
 }
 
 impl Body for Renewing {

@@ -135,7 +135,7 @@ impl Upstream {
             return Ok(there.clone());
         }
         if self.endpoints.failed_since(number, asked) {
-            return Err("it could not be reached just now".to_owned());
+            return Err("the last connection attempt failed".to_owned());
         }
         let mut builder = http2::Builder::new(Here);
         builder.timer(TokioTimer::new()).initial_stream_window_size(STREAM_WINDOW);
@@ -148,10 +148,10 @@ impl Upstream {
             builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let (sender, connection) =
-            timeout(PATIENCE, connecting).await.map_err(|_| "it does not answer".to_owned())??;
+            timeout(PATIENCE, connecting).await.map_err(|_| "connection timed out".to_owned())??;
         tokio::task::spawn_local(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(target: "conclave", %error, "a connection to a member ended");
+                tracing::debug!(target: "conclave", %error, "connection to member closed");
             }
         });
         *there = Some(sender.clone());
@@ -168,7 +168,7 @@ impl Upstream {
         headers: &HeaderMap,
         body: Outward,
     ) -> Result<Response<Incoming>, Status> {
-        let (mut body, mut why) = (body, "there are no endpoints".to_owned());
+        let (mut body, mut why) = (body, "no endpoints are configured".to_owned());
         // Try each twice, because a cached connection may have closed unnoticed.
         for number in self.endpoints.order().into_iter().flat_map(|number| [number, number]) {
             let mut connection = match self.connected(number).await {
@@ -181,7 +181,7 @@ impl Upstream {
             };
             let uri = format!("{}{path}", self.endpoints.url(number));
             let uri = uri.parse::<Uri>().map_err(|error| unavailable(&error.to_string()))?;
-            let mut request = Request::post(uri).body(body).expect("a method and a URI");
+            let mut request = Request::post(uri).body(body).expect("the method and URI are valid");
             *request.headers_mut() = onward(headers);
             match connection.try_send_request(request).await {
                 Ok(response) => {
@@ -217,7 +217,7 @@ impl Upstream {
         }
         match messages.status() {
             Some(status) => Err(status),
-            None => message?.ok_or_else(|| unavailable("the answer holds no message")),
+            None => message?.ok_or_else(|| unavailable("the response has no message")),
         }
     }
 
@@ -226,7 +226,7 @@ impl Upstream {
     /// # Errors
     /// Fails if no member is reachable.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
-        let mut why = "there are no endpoints".to_owned();
+        let mut why = "no endpoints are configured".to_owned();
         for number in self.endpoints.order() {
             let url = self.endpoints.url(number);
             let asking = async {
@@ -242,7 +242,7 @@ impl Upstream {
             match timeout(PATIENCE, asking).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(error)) => why = error,
-                Err(_) => "it does not answer".clone_into(&mut why),
+                Err(_) => "connection timed out".clone_into(&mut why),
             }
         }
         Err(why)

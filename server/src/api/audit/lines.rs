@@ -185,7 +185,7 @@ impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
         if let Err(error) = &written
             && !self.failing
         {
-            tracing::error!(%error, "cannot write the audit log; what is missing in it is counted");
+            tracing::error!(%error, "cannot write the audit log; dropped lines are counted");
         }
         self.failing = written.is_err();
         if written.is_ok() {

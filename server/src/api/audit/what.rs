@@ -255,7 +255,7 @@ impl What {
         let fields: Vec<_> = fields.iter().filter_map(|(name, value)| value.shown(name)).collect();
         if !fields.is_empty() {
             let comma = if self.items.is_empty() { "" } else { "," };
-            write!(self.items, "{comma}{{{}}}", fields.join(",")).expect("a String takes whatever is written");
+            write!(self.items, "{comma}{{{}}}", fields.join(",")).expect("writing to a String cannot fail");
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn tokens(input: &[u8]) {
     let keys = Keys::new(Method::Hs256, Some(b"a secret"), None).expect("any secret is a key");
     let jwt = Jwt { keys, ttl: Duration::from_secs(300) };
     match usize::from(what) {
-        0 => assert!(jwt.verify(rest).is_none(), "nobody guesses a signature"),
+        0 => assert!(jwt.verify(rest).is_none(), "a forged signature was accepted"),
         1 => {
             // An arbitrary header and claims with a valid signature.
             let mut parts = rest.splitn(2, |byte| *byte == b'\n').map(|part| BASE64.encode(part));

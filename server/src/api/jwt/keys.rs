@@ -170,7 +170,7 @@ impl Keys {
 
 /// Parses an asymmetric private key. Also returns its public key, in the format of [`read_public`].
 fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), String> {
-    let unfit = |why: &dyn std::fmt::Display| format!("the private key does not fit {}: {why}", method.name());
+    let unfit = |why: &dyn std::fmt::Display| format!("the private key is not valid for {}: {why}", method.name());
     let text = std::str::from_utf8(file).map_err(|error| unfit(&error))?;
     let (label, der) = der::pem(text, "PRIVATE KEY").ok_or("the private key is not in a PEM file")?;
     let rsa = |padding: RsaPadding| {
@@ -180,14 +180,14 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         Ok((Private::Rsa(key, padding), public))
     };
     let ec = |algorithm| {
-        let (private, public) = der::ec_pair(&der).ok_or_else(|| unfit(&"it is no EC key"))?;
-        let public = public.ok_or_else(|| unfit(&"its public half is not in the file"))?;
+        let (private, public) = der::ec_pair(&der).ok_or_else(|| unfit(&"not an EC key"))?;
+        let public = public.ok_or_else(|| unfit(&"the file does not include the public key"))?;
         let rng = SystemRandom::new();
         let key = EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &rng);
         Ok((Private::Ec(key.map_err(|error| unfit(&error))?), public))
     };
     match method {
-        Method::Hs256 | Method::Hs384 | Method::Hs512 => Err(unfit(&"it is a secret")),
+        Method::Hs256 | Method::Hs384 | Method::Hs512 => Err(unfit(&"this method uses a shared secret")),
         Method::Rs256 => rsa(&signature::RSA_PKCS1_SHA256),
         Method::Rs384 => rsa(&signature::RSA_PKCS1_SHA384),
         Method::Rs512 => rsa(&signature::RSA_PKCS1_SHA512),
@@ -197,10 +197,10 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         Method::Es256 => ec(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
         Method::Es384 => ec(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
         Method::Es512 => {
-            let (private, _) = der::ec_pair(&der).ok_or_else(|| unfit(&"it is no EC key"))?;
+            let (private, _) = der::ec_pair(&der).ok_or_else(|| unfit(&"not an EC key"))?;
             // A shorter key from another curve would otherwise be zero-padded and accepted.
             if private.len() != P521_BYTES {
-                return Err(unfit(&"it is of another curve"));
+                return Err(unfit(&"wrong elliptic curve"));
             }
             let key = P521Key::from_slice(&private).map_err(|error| unfit(&error))?;
             let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
@@ -236,7 +236,7 @@ fn recogniser(method: Method, key: Vec<u8>) -> Result<Public, String> {
         Method::Es256 => &signature::ECDSA_P256_SHA256_FIXED,
         Method::Es384 => &signature::ECDSA_P384_SHA384_FIXED,
         Method::Es512 => {
-            let key = P521Public::from_sec1_bytes(&key).map_err(|error| format!("the public key: {error}"))?;
+            let key = P521Public::from_sec1_bytes(&key).map_err(|error| format!("invalid public key: {error}"))?;
             return Ok(Public::P521(Box::new(key)));
         }
         Method::EdDsa => &signature::ED25519,
