@@ -59,7 +59,7 @@ lab:
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-# Single benchmarks; see docs/benchmarks/README.md.
+# Single benchmarks; see docs/benchmarks.md.
 
 profile availability locks queues apiserver size:
 	@scripts/measure.sh $@
@@ -68,11 +68,11 @@ catchup:
 	@scripts/measure.sh catch_up
 
 changes:
-	@scripts/measure.sh changes --etcd --out docs/benchmarks
-	@scripts/measure.sh changes --mixed --only newcomer,backup --out docs/benchmarks; mixed=$$?; scripts/measure.sh changes && exit $$mixed
+	@scripts/measure.sh changes --etcd --publish
+	@scripts/measure.sh changes --mixed --only add-member,backup --publish; mixed=$$?; scripts/measure.sh changes && exit $$mixed
 
 leases:
-	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered --etcd-rounds 0 --out docs/benchmarks && exit $$ordered
+	@scripts/measure.sh leases; ordered=$$?; scripts/measure.sh leases --scattered --publish && exit $$ordered
 
 scale:
 	@scripts/scale.sh

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Measures a release by one of the programs of the crate of tests: `bench`, `profile`, `changes` and others. What follows its name goes
-# to the program, and then it prints only: `scripts/measure.sh bench --only get --rounds 1`. Without that its page in docs is written
-# anew.
+# Runs one benchmark against a release build: `scripts/measure.sh bench --only get --rounds 1`.
+# With no options, or with --publish, it also updates its section of docs/benchmarks.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=${1:?which program?}
@@ -13,9 +12,9 @@ built=$(scripts/build.sh)
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$built} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-${built}ctl}
 case $program in
   bench) PATH=$PATH:$(scripts/setup.sh others) ;;
-  profile) scripts/setup.sh perf && { [ $# -gt 0 ] || set -- --docs docs; } ;;
+  profile) scripts/setup.sh perf ;;
 esac
-[ $# -gt 0 ] || set -- --out docs/benchmarks
+[ $# -gt 0 ] || set -- --publish
 case $program in
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
   bench | profile | changes | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;

@@ -34,6 +34,8 @@ mod users;
 
 mod help;
 mod parse;
+#[cfg(test)]
+mod reference;
 
 use clap::{Parser, Subcommand};
 

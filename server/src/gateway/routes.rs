@@ -103,6 +103,11 @@ impl Routes {
         Self(PATHS.iter().map(route).collect())
     }
 
+    /// Returns the paths under `/v3/` that call the method with this gRPC path.
+    pub fn paths_of(&self, grpc_path: &str) -> impl Iterator<Item = &'static str> {
+        self.0.iter().filter(move |route| route.uri.path() == grpc_path).map(|route| route.path)
+    }
+
     pub(super) fn find(&self, path: &str) -> Option<&Route> {
         let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
         self.0.iter().find(|route| route.path == path)

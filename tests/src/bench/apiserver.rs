@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -19,7 +18,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{commit, cpu::seconds_of, machine};
+use super::cpu::seconds_of;
 use crate::{
     client,
     cluster::{Cluster, eventually},
@@ -36,7 +35,7 @@ pub struct Plan {
 }
 
 const PREFIX: &str = "object-";
-const UNHARMED: &str = "nobody panics with it";
+const UNHARMED: &str = "the lock is not poisoned";
 /// How many ranges a member has streamed since it started.
 const STREAMS: &str =
     r#"grpc_server_started_total{grpc_method="RangeStream",grpc_service="etcdserverpb.KV",grpc_type="server_stream"}"#;
@@ -67,12 +66,12 @@ type Notes = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Runs both stores under each version. Returns the results as JSON and Markdown.
+/// Runs both stores under each version. Returns the results as JSON.
 ///
 /// # Errors
 /// Fails if an object is lost or reappears, a watcher misses a change, or the API server's cache differs from the
 /// store.
-pub async fn run(plan: &Plan) -> Result<(Value, String)> {
+pub async fn run(plan: &Plan) -> Result<Value> {
     let mut all = Vec::new();
     for version in &plan.kubernetes {
         for kind in [Kind::Conclave, Kind::Etcd] {
@@ -83,8 +82,7 @@ pub async fn run(plan: &Plan) -> Result<(Value, String)> {
         }
     }
     let rows: Vec<_> = all.iter().map(object).collect();
-    let result = json!({ "machine": machine(), "commit": commit(), "objects": plan.objects, "rows": rows });
-    Ok((result, page(plan, &all)))
+    Ok(json!({ "objects": plan.objects, "rows": rows }))
 }
 
 fn named(version: Kubernetes) -> String {
@@ -107,9 +105,9 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
     let expected: BTreeSet<String> = left.into_iter().flatten().collect();
     let listed = list(&maps).await?;
     let names: BTreeSet<_> = listed.keys().filter(|name| name.starts_with(PREFIX)).cloned().collect();
-    ensure!(names == expected, "{} objects are there, {} were left", names.len(), expected.len());
+    ensure!(names == expected, "{} objects exist, expected {}", names.len(), expected.len());
     let same = async || {
-        ensure!(*mirror.lock().expect(UNHARMED) == listed, "a watcher knows something else");
+        ensure!(*mirror.lock().expect(UNHARMED) == listed, "the watcher's state differs from the list");
         Ok(())
     };
     let told = eventually("last change", same).await;
@@ -119,7 +117,7 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
     }
     watching.abort();
     told?;
-    let checks = eventually("look at the cache", async || looks(&client).await).await?;
+    let checks = eventually("cache consistency check", async || looks(&client).await).await?;
     plane.still_runs()?;
     eventually("compaction", async || compacted(&store).await).await?;
     let (mut memory_mb, mut streams) = (0, 0.0);
@@ -128,7 +126,7 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
         cpu_s += seconds_of(server.pid())?;
         memory_mb = memory_mb.max(peak_memory_mb(server.pid())?);
     }
-    ensure!(version == Kubernetes::V36 || streams > 0.0, "it has listed in another way than by RangeStream");
+    ensure!(version == Kubernetes::V36 || streams > 0.0, "the API server did not use RangeStream");
     let (writes, errors) = notes.into_inner().expect(UNHARMED);
     Ok(Seen { kubernetes: version, kind, took, writes, cpu_s, memory_mb, checks, streams, errors })
 }
@@ -140,7 +138,7 @@ async fn kill_leader(store: &mut Cluster, notes: &Notes, after: usize) -> Result
         looks.tick().await;
     }
     let leader = store.leader().await?;
-    let taken = seconds_of(store.members[leader].server.as_ref().context("it runs")?.pid())?;
+    let taken = seconds_of(store.members[leader].server.as_ref().context("the member is not running")?.pid())?;
     store.kill(leader)?;
     store.leader().await?;
     store.spawn(leader)?;
@@ -220,7 +218,7 @@ async fn watch(maps: Api<ConfigMap>, mut from: String, mirror: Mirror) -> Result
                     mirror.remove(&map.name_any());
                 }
                 WatchEvent::Bookmark(bookmark) => from = bookmark.metadata.resource_version,
-                WatchEvent::Error(status) => bail!("a watcher was sent away: {status:?}"),
+                WatchEvent::Error(status) => bail!("the watch failed: {status:?}"),
             }
         }
     }
@@ -248,36 +246,4 @@ fn object(seen: &Seen) -> Value {
         "p50_ms": percentile_ms(seen, 50), "p99_ms": percentile_ms(seen, 99), "cpu_s": seen.cpu_s, "memory_mb": seen.memory_mb,
         "checks": seen.checks, "streams": seen.streams, "errors": seen.errors,
     })
-}
-
-fn page(plan: &Plan, all: &[Seen]) -> String {
-    let mut out = format!(
-        "# Under a real Kubernetes\n\n`make apiserver`, {}, commit {}: API server, controllers and scheduler store in three members. {} \
-         workers make {} objects, change all and delete half of them, and list them in pages; one watcher hears of everything. \
-         The API server compacts every ten seconds and compares its cache with the store every few, and ends if they differ. The \
-         store's leader is killed in the middle.\n\n\
-         | Kubernetes | store | seconds | a write, p50 | p99 | CPU of three members | most memory of one | looks at the cache | streamed lists | failed attempts |\n\
-         |---|---|---|---|---|---|---|---|---|---|\n",
-        machine(),
-        commit(),
-        plan.workers,
-        plan.objects
-    );
-    for seen in all {
-        let _ = writeln!(
-            out,
-            "| {} | {} | {:.0} | {:.1} ms | {:.1} ms | {:.1} s | {} MB | {} | {} | {} |",
-            named(seen.kubernetes),
-            seen.kind.name(),
-            seen.took.as_secs_f64(),
-            percentile_ms(seen, 50),
-            percentile_ms(seen, 99),
-            seen.cpu_s,
-            seen.memory_mb,
-            seen.checks,
-            seen.streams,
-            seen.errors.values().sum::<usize>()
-        );
-    }
-    out
 }

@@ -4,7 +4,6 @@
 //! total and fail over on errors. Timers are the defaults.
 
 use std::{
-    fmt::Write as _,
     sync::{
         Arc,
         atomic::{
@@ -24,7 +23,7 @@ use tokio::task::JoinSet;
 use super::{
     background::{Generator, OPEN, fill, lasting},
     changes::moves,
-    commit, machine, rank,
+    rank,
     sample::{Target, measure},
     storms::Storm,
 };
@@ -53,7 +52,7 @@ pub struct Plan {
     pub seconds: u32,
     /// State size when all members are killed together.
     pub state_mb: u64,
-    /// `kills`, `ailments` or `storms`; all of them if absent.
+    /// `kills`, `degraded` or `storms`; all of them if absent.
     pub only: Option<String>,
 }
 
@@ -76,10 +75,15 @@ pub fn run(plan: &Plan) -> Result<Value> {
         if chosen("kills") {
             rows.extend(leaders_killed(plan).await?);
             let moved = moves(Kind::Conclave, plan.times).await?["gap_p99_ms"].as_f64().context("a gap")?;
-            rows.push(Row { event: "leadership is moved", what: "write gap, p99, ms", measured: moved, most: 300.0 });
+            rows.push(Row {
+                event: "leadership is transferred",
+                what: "write gap, p99, ms",
+                measured: moved,
+                most: 300.0,
+            });
             rows.extend([followers_killed(plan).await?, all_killed(plan).await?]);
         }
-        if chosen("ailments") {
+        if chosen("degraded") {
             rows.extend(ailing(plan).await?);
         }
         if chosen("storms") {
@@ -89,10 +93,10 @@ pub fn run(plan: &Plan) -> Result<Value> {
     })?;
     let rows: Vec<_> = rows
         .iter()
-        .map(|row| json!({ "event": row.event, "what": row.what, "measured": row.measured, "most": row.most }))
+        .map(|row| json!({ "event": row.event, "measure": row.what, "measured": row.measured, "most": row.most }))
         .collect();
     Ok(json!({
-        "machine": machine(), "commit": commit(), "times": plan.times, "seconds": plan.seconds, "state_mb": plan.state_mb,
+        "times": plan.times, "seconds": plan.seconds, "state_mb": plan.state_mb,
         "rows": rows,
     }))
 }
@@ -192,7 +196,7 @@ fn p99_without(cluster: &Cluster, ailing: usize, plan: &Plan) -> Result<f64> {
 
 /// Faults: name, whether it hits the leader, and sync delay in ms. With no delay, the member can send but not receive.
 const AILMENTS: [(&str, bool, Option<u64>); 4] = [
-    ("a follower hears nobody", false, None),
+    ("a follower receives no messages", false, None),
     ("a follower's disk takes 100 ms for each sync", false, Some(100)),
     ("a follower's disk takes 500 ms for each sync", false, Some(500)),
     ("the leader's disk takes 500 ms for each sync", true, Some(500)),
@@ -206,7 +210,7 @@ async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
         let (member, observer) = (&cluster.members[ailing], cluster.members[(ailing + 1) % 3].url());
         // The baseline also targets the leader and one follower.
         let (quiet, before) = (p99_without(&cluster, (leader + 1) % 3, plan)?, term(&observer).await?);
-        let server = member.server.as_ref().context("it runs")?;
+        let server = member.server.as_ref().context("the member is not running")?;
         let disk = sync_ms.map(|ms| SlowDisk::of(server, Duration::from_millis(ms))).transpose()?;
         member.proxy.faults.black_hole.store(disk.is_none(), SeqCst);
         if leads {
@@ -215,7 +219,7 @@ async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
                 .await?;
             rows.push(Row {
                 event,
-                what: "until another one leads, s",
+                what: "time to a new leader, s",
                 measured: began.elapsed().as_secs_f64(),
                 most: 5.0,
             });
@@ -226,12 +230,7 @@ async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
         member.proxy.faults.heal();
         drop(disk);
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {changes} elections");
-        rows.push(Row {
-            event,
-            what: "p99 of puts to the others, times the quiet one",
-            measured: busy / quiet,
-            most: 1.2,
-        });
+        rows.push(Row { event, what: "put p99 on other members / baseline", measured: busy / quiet, most: 1.2 });
         rows.push(Row { event, what: "elections", measured: changes as f64, most: 1.0 });
         cluster.caught_up().await?;
     }
@@ -257,10 +256,11 @@ async fn storms(plan: &Plan) -> Result<Vec<Row>> {
             busy = async { lasting(STORM_RISES).await; p99().await } => busy?,
             Err(error) = storm.rage(urls[leader].clone()) => return Err(error.context(event)),
         };
-        let memory = peak_memory_mb(cluster.members[leader].server.as_ref().context("it runs")?.pid())?;
+        let memory =
+            peak_memory_mb(cluster.members[leader].server.as_ref().context("the member is not running")?.pid())?;
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {memory} MB");
-        rows.push(Row { event, what: "p99 of others' puts, times the quiet one", measured: busy / quiet, most: 2.0 });
-        rows.push(Row { event, what: "most memory of the member, MB", measured: memory as f64, most: 400.0 });
+        rows.push(Row { event, what: "put p99 of other clients / baseline", measured: busy / quiet, most: 2.0 });
+        rows.push(Row { event, what: "peak memory of the leader, MB", measured: memory as f64, most: 400.0 });
     }
     Ok(rows)
 }
@@ -285,38 +285,9 @@ async fn all_killed(plan: &Plan) -> Result<Row> {
     let took = started.elapsed().as_secs_f64();
     eprintln!("all killed with {} MB: a write is answered after {took:.1} s", plan.state_mb);
     Ok(Row {
-        event: "all members are killed and started",
-        what: "until a write is answered, s",
+        event: "all members are killed and restarted",
+        what: "time to the first write, s",
         measured: took,
         most: 5.0,
     })
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let mut out = format!(
-        "# What clients feel of what befalls members\n\nThree members, commit {}, {}; members and clients share the cores and \
-         the disk. {RATE} writes a second by {WRITERS} clients that go to another member when one fails them. A gap is the longest \
-         time without any acknowledged write. Each kind of kill and move: {} times. State when all are killed: {} MB. Timers are the \
-         defaults: 100 ms, 1 s.\n\n| event | what | measured | at most |\n|---|---|--:|--:|\n",
-        result["commit"].as_str().unwrap_or_default(),
-        result["machine"].as_str().unwrap_or_default(),
-        result["times"],
-        result["state_mb"],
-    );
-    for row in result["rows"].as_array().into_iter().flatten() {
-        let number = |field: &str| row[field].as_f64().unwrap_or(f64::NAN);
-        let text = |field: &str| row[field].as_str().unwrap_or_default();
-        let digits = if number("most") < 10.0 && number("measured").fract() != 0.0 { 2 } else { 0 };
-        let _ = writeln!(
-            out,
-            "| {} | {} | **{:.digits$}** | {} |",
-            text("event"),
-            text("what"),
-            number("measured"),
-            number("most")
-        );
-    }
-    out
 }

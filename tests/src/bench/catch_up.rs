@@ -4,10 +4,7 @@
 //! result is the median ratio, over several rounds, of the p99 during catch-up to the baseline p99. The follower
 //! catches up from the log ([`Case::Log`]) or from a snapshot ([`Case::Archive`]); its metrics confirm which.
 
-use std::{
-    fmt::Write as _,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
@@ -15,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::{
     background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, median},
-    commit, machine,
     sample::{Target, measure},
 };
 use crate::{
@@ -57,7 +53,7 @@ impl Case {
     fn name(self) -> &'static str {
         match self {
             Self::Log => "from the log",
-            Self::Archive => "by an archive",
+            Self::Archive => "from a snapshot",
         }
     }
 
@@ -92,7 +88,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     }
     Ok(json!({
         "entries": plan.entries, "state_mb": plan.state_mb, "rounds": plan.rounds,
-        "machine": machine(), "commit": commit(), "cases": cases,
+        "cases": cases,
     }))
 }
 
@@ -113,7 +109,7 @@ async fn one_case(plan: &Plan, case: Case) -> Result<Value> {
     }
     Ok(json!({
         "case": case.name(), "peak": peak, "rate": rate, "rounds": rounds,
-        "p99_ratio_median": median(&rounds, "ratio"), "catch_up_s_median": median(&rounds, "catch_up_s"),
+        "p99_ratio_median": median(&rounds, "ratio"), "took_s_median": median(&rounds, "took_s"),
     }))
 }
 
@@ -139,7 +135,7 @@ async fn one_round(plan: &Plan, case: Case, cluster: &mut Cluster, rate: f64) ->
     let busy = generator.finish()?;
 
     let installed = metric(cluster.members[victim].client, "conclave_archives_installed_total")?;
-    ensure!((installed > 0.0) == (case == Case::Archive), "{installed} archives were put in");
+    ensure!((installed > 0.0) == (case == Case::Archive), "{installed} snapshots were installed");
     cluster.leader().await?;
     cluster.caught_up().await?;
     cluster.agree().await?;
@@ -149,7 +145,7 @@ async fn one_round(plan: &Plan, case: Case, cluster: &mut Cluster, rate: f64) ->
         "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms,
         "busy_p50_ms": number(&busy, "p50_ms")?, "busy_p99_ms": p99, "busy_max_ms": number(&busy, "max_ms")?,
         "ratio": p99 / quiet.p99_ms, "errors": number(&busy, "errors")?,
-        "catch_up_s": took.as_secs_f64(), "entries_behind": behind, "archives": installed,
+        "took_s": took.as_secs_f64(), "entries_behind": behind, "archives": installed,
     }))
 }
 
@@ -175,50 +171,11 @@ async fn caught_up(url: &str, survivors: &[String]) -> Result<()> {
     let (mut last, mut near) = (0, 0);
     while near < 3 {
         looks.tick().await;
-        ensure!(Instant::now() < until, "it does not catch up: {last} applied");
+        ensure!(Instant::now() < until, "the follower did not catch up: {last} applied");
         let Ok(Ok(there)) = tokio::time::timeout(Duration::from_secs(5), status(url)).await else { continue };
         last = there.raft_applied_index;
         let behind = raft_index(&survivors[0]).await?.saturating_sub(last);
         near = if behind < NEAR { near + 1 } else { 0 };
     }
     Ok(())
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let mut out = format!(
-        "# A member that comes back from far behind\n\n\
-         Commit {}, {}; members and load generator share the cores and the disk. A follower of three is killed, {} small\n\
-         entries are written, and it is started again while puts of 256 B arrive at a quarter of the peak (open loop). Quiet:\n\
-         {QUIET_S} s of the same puts in front of each kill. p99 in ms; medians of {} rounds.\n\n\
-         | caught up | puts/s | quiet p99 | p99 meanwhile | ratio, median | each | caught up after, s |\n\
-         |---|--:|--:|--:|--:|---|--:|\n",
-        result["commit"].as_str().unwrap_or_default(),
-        result["machine"].as_str().unwrap_or_default(),
-        result["entries"],
-        result["rounds"],
-    );
-    for case in result["cases"].as_array().into_iter().flatten() {
-        let rounds = case["rounds"].as_array().cloned().unwrap_or_default();
-        let each: Vec<_> = rounds.iter().filter_map(|round| Some(format!("{:.2}", round["ratio"].as_f64()?))).collect();
-        let n = |field: &str| case[field].as_f64().unwrap_or(f64::NAN);
-        let _ = writeln!(
-            out,
-            "| {} | {:.0} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} |",
-            case["case"].as_str().unwrap_or_default(),
-            n("rate"),
-            median(&rounds, "quiet_p99_ms"),
-            median(&rounds, "busy_p99_ms"),
-            n("p99_ratio_median"),
-            each.join(", "),
-            n("catch_up_s_median"),
-        );
-    }
-    let _ = writeln!(
-        out,
-        "\nThe state that an archive brings is {} MB of values of 1 KiB and what was missed.",
-        result["state_mb"]
-    );
-    out
 }

@@ -7,11 +7,10 @@
 //! Meanwhile a learner receives a snapshot and is promoted, or a follower is backed up. The result is the median ratio,
 //! over several rounds, of that p99 to the baseline p99.
 //!
-//! A new member on the same machine competes for cores and disk. The *apart* case approximates a separate machine: the
+//! A new member on the same machine competes for cores and disk. The `add-isolated` case approximates a separate machine: the
 //! data directory is in memory, and the process has the lowest priority.
 
 use std::{
-    fmt::Write as _,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -24,7 +23,7 @@ use serde_json::{Value, json};
 use super::{
     ROOMY,
     background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
-    commit, cpu, machine, rank,
+    cpu, rank,
     sample::{Load, Target, measure},
 };
 use crate::{
@@ -34,7 +33,7 @@ use crate::{
     writers::Writers,
 };
 
-pub const CASES: [&str; 7] = ["move", "newcomer", "apart", "backup", "snapshot", "mirror", "compaction"];
+pub const CASES: [&str; 7] = ["move", "add-member", "add-isolated", "backup", "snapshot", "mirror", "compaction"];
 /// Clients that write during leadership transfers.
 const WRITERS: usize = 64;
 /// Acknowledged writes between transfers, to keep their gaps separate.
@@ -86,7 +85,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     let copies = if cases.is_empty() { Vec::new() } else { runtime.block_on(copies(plan, &cases))? };
     Ok(json!({
         "server": plan.kind.name(), "state_mb": plan.state_mb, "seconds": plan.seconds, "rounds": plan.rounds,
-        "mixed": plan.mixed, "backup_to": plan.backup_to, "machine": machine(), "commit": commit(),
+        "mixed": plan.mixed, "backup_to": plan.backup_to,
         "moves": moves, "copies": copies,
     }))
 }
@@ -159,7 +158,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             generator.warm().await;
             let before = cpu::Ticks::now()?;
             let elsewhere = tempfile::tempdir_in(&plan.backup_to)
-                .with_context(|| format!("a folder in {}", plan.backup_to.display()))?;
+                .with_context(|| format!("cannot create a directory in {}", plan.backup_to.display()))?;
             let took = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
             let stolen = before.stolen_since()?;
             let busy = generator.finish()?;
@@ -171,12 +170,12 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
                 "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": stolen, "quiet_stolen": quiet_stolen,
                 "quiet_cores": (quiet.server_cpu_us + quiet.client_cpu_us) * quiet.ops_per_s / 1e6,
             });
-            if name == "newcomer" {
+            if name == "add-member" {
                 let four = Target { endpoints: cluster.urls()[..3].to_vec(), ..all(&cluster) };
                 round["four_ratio"] = json!(measure(&four, OPEN, Some(rate), plan.seconds)?.p99_ms / quiet.p99_ms);
             }
             round["gets"] = json!(readers.map(Generator::finish).transpose()?);
-            if ["newcomer", "apart"].contains(&name) {
+            if ["add-member", "add-isolated"].contains(&name) {
                 go(&mut cluster).await?;
             }
             eprintln!("{name:<9} {round}");
@@ -220,18 +219,18 @@ pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<
         let promoted = cluster.client(leader).await?.cluster.member_promote(pb::MemberPromoteRequest { id }).await;
         match promoted {
             Ok(_) => break,
-            Err(status) => ensure!(began.elapsed() < PATIENCE, "it is not promoted: {status}"),
+            Err(status) => ensure!(began.elapsed() < PATIENCE, "the learner was not promoted: {status}"),
         }
     }
     // The member serves once it has applied the backlog and its promotion.
     while cluster.client(n).await?.kv.range(pb::RangeRequest { key: "-".into(), ..Default::default() }).await.is_err() {
-        ensure!(began.elapsed() < PATIENCE, "it does not serve");
+        ensure!(began.elapsed() < PATIENCE, "the new member does not serve");
         tries.tick().await;
     }
     let took = began.elapsed().as_secs_f64();
     if cluster.members[n].server.as_ref().is_some_and(|server| server.kind == Kind::Conclave) {
         let installed = metric(cluster.members[n].client, "conclave_archives_installed_total")?;
-        eprintln!("voter after {took:.1} s, {installed} archives put in");
+        eprintln!("voter after {took:.1} s, {installed} snapshots installed");
     }
     Ok(took)
 }
@@ -254,8 +253,8 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Resu
     command.args(["--endpoints", &follower, "--command-timeout", "600s"]);
     let destination;
     match name {
-        "newcomer" | "apart" => {
-            let took = come(cluster, (name == "apart").then_some(to)).await?;
+        "add-member" | "add-isolated" => {
+            let took = come(cluster, (name == "add-isolated").then_some(to)).await?;
             let mut newcomer = cluster.client(cluster.members.len() - 1).await?;
             let status = newcomer.maintenance.status(pb::StatusRequest {}).await?.into_inner();
             return plan.was_copied(status.db_size.try_into()?).map(|()| took);
@@ -283,94 +282,4 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Resu
         plan.was_copied(to.metadata()?.len())?;
     }
     Ok(took)
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let text = |field: &str| result[field].as_str().unwrap_or_default().to_owned();
-    let mut out = format!(
-        "# What clients feel of what an operator does\n\nThree members of {}, commit {}, {}; members and clients share the \
-         cores and the disk. Timers are the defaults: 100 ms, 1 s.\n",
-        text("server"),
-        text("commit"),
-        text("machine"),
-    );
-    let moves = &result["moves"];
-    if moves.is_object() {
-        let _ = writeln!(
-            out,
-            "\n{WRITERS} clients write to all members as fast as they are answered while leadership is moved {} times. A gap \
-             is the longest time without any acknowledged write around a move.\n\n\
-             | write gap, ms: median | p99 | longest | answer to the operator, ms: median | longest |\n|--:|--:|--:|--:|--:|\n\
-             | {:.0} | **{:.0}** | {:.0} | {:.0} | {:.0} |",
-            figure(moves, "moves"),
-            figure(moves, "gap_p50_ms"),
-            figure(moves, "gap_p99_ms"),
-            figure(moves, "gap_max_ms"),
-            figure(moves, "answer_p50_ms"),
-            figure(moves, "answer_max_ms"),
-        );
-    }
-    let copies = result["copies"].as_array().map_or(&[][..], Vec::as_slice);
-    if !copies.is_empty() {
-        let rate = if result["mixed"] == true {
-            "a tenth of 1,000 requests a second, the rest gets"
-        } else {
-            "a quarter of the peak"
-        };
-        let _ = writeln!(
-            out,
-            "\nA state with {} MB of values (1 KiB each) is copied while puts of 256 B arrive at {rate} (open loop). \
-             Newcomer: from `member add --learner` until it votes. Apart: the same, with its folder where backups go and \
-             the lowest priority, in place of a machine of its own. Backup (an archive), snapshot (etcd's file) and mirror: \
-             by conclavectl from a follower, to `{}`. Compaction: of all keys, written twice. \
-             Quiet: {} s of the same puts before. p99 in ms; medians of {} rounds. Stolen: the part of the cores' time that a \
-             hypervisor gave to others in each round, while quiet and during the copy.\n\n\
-             | copy | puts/s | cores that they take | quiet p99 | p99 meanwhile | ratio, median | each | took, s | stolen, % |\n\
-             |---|--:|--:|--:|--:|--:|---|--:|---|",
-            result["state_mb"],
-            text("backup_to"),
-            result["seconds"],
-            result["rounds"],
-        );
-    }
-    out + &rows(copies)
-}
-
-fn rows(copies: &[Value]) -> String {
-    let mut out = String::new();
-    for case in copies {
-        let rounds = case["rounds"].as_array().cloned().unwrap_or_default();
-        let each: Vec<_> = rounds.iter().map(|round| format!("{:.2}", figure(round, "ratio"))).collect();
-        let stolen =
-            |round| format!("{:.0}/{:.0}", 100.0 * figure(round, "quiet_stolen"), 100.0 * figure(round, "stolen"));
-        let _ = writeln!(
-            out,
-            "| {} | {:.0} | {:.1} | {:.2} | {:.2} | **{:.2}** | {} | {:.1} | {} |",
-            case["case"].as_str().unwrap_or_default(),
-            figure(case, "rate"),
-            median(&rounds, "quiet_cores"),
-            median(&rounds, "quiet_p99_ms"),
-            median(&rounds, "busy_p99_ms"),
-            figure(case, "p99_ratio_median"),
-            each.join(", "),
-            figure(case, "took_s_median"),
-            rounds.iter().map(stolen).collect::<Vec<_>>().join(", "),
-        );
-    }
-    if let Some(rounds) =
-        copies.iter().find(|case| case["case"] == "newcomer").and_then(|case| case["rounds"].as_array())
-    {
-        let four = median(rounds, "four_ratio");
-        let _ = writeln!(
-            out,
-            "\nAfterwards, with four members on these cores and nothing to copy, the ratio is {four:.2}."
-        );
-    }
-    out
-}
-
-fn figure(value: &Value, field: &str) -> f64 {
-    value[field].as_f64().unwrap_or(f64::NAN)
 }

@@ -24,7 +24,7 @@ const LOST: Duration = Duration::from_secs(10);
 /// Acknowledgements to wait for before and after the kill.
 const STEADY: usize = 200;
 /// Writes per second while a member is down. Fixed, so that both stores miss the same amount and neither is saturated.
-pub(super) const AWAY_RATE: f64 = 2_000.0;
+const AWAY_RATE: f64 = 2_000.0;
 
 /// When each acknowledged probe began and ended.
 type Acks = Arc<Mutex<Vec<(Instant, Instant)>>>;
@@ -52,7 +52,7 @@ async fn gap(cluster: &mut Cluster, leader: usize) -> Result<f64> {
     cluster.kill(leader)?;
     after(&acks, STEADY, Some(killed)).await?;
     probes.abort();
-    let acks = acks.lock().expect("nobody panics with it").clone();
+    let acks = acks.lock().expect("the lock is not poisoned").clone();
     let mut ended: Vec<_> = acks.iter().map(|(_, ended)| *ended).collect();
     ended.sort_unstable();
     let around = ended.windows(2).filter(|pair| pair[1] > killed);
@@ -72,7 +72,7 @@ async fn probe(survivors: Vec<Client>, acks: Acks) {
             let put =
                 pb::PutRequest { key: format!("probe/{}", n % 100).into(), value: "x".into(), ..Default::default() };
             if let Ok(Ok(_)) = tokio::time::timeout(LOST, client.kv.put(put)).await {
-                acks.lock().expect("nobody panics with it").push((began, Instant::now()));
+                acks.lock().expect("the lock is not poisoned").push((began, Instant::now()));
             }
         });
     }
@@ -81,7 +81,7 @@ async fn probe(survivors: Vec<Client>, acks: Acks) {
 /// Waits for `enough` acknowledged probes that started after `began`.
 async fn after(acks: &Acks, enough: usize, began: Option<Instant>) -> Result<()> {
     eventually("acknowledged probes", async || {
-        let acks = acks.lock().expect("nobody panics with it");
+        let acks = acks.lock().expect("the lock is not poisoned");
         let count = acks.iter().filter(|(at, _)| began.is_none_or(|began| *at > began)).count();
         ensure!(count >= enough, "{count} of {enough}");
         Ok(())
@@ -111,7 +111,7 @@ async fn rejoin(cluster: &mut Cluster, n: usize) -> Result<f64> {
         }
     };
     let server = cluster.members[n].server.as_ref().context("it was started")?;
-    let late = || format!("{} does not catch up; it said:\n{}", server.kind.name(), server.log());
+    let late = || format!("{} does not catch up; its log:\n{}", server.kind.name(), server.log());
     tokio::time::timeout(PATIENCE, caught_up).await.with_context(late)?;
     Ok(started.elapsed().as_secs_f64() * 1_000.0)
 }

@@ -4,7 +4,6 @@
 //! and during expiry. Latency is measured from a put's *scheduled* time, so that stalls count in full.
 
 use std::{
-    fmt::Write as _,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicI64, Ordering::SeqCst},
@@ -17,7 +16,7 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{background::median, commit, cpu::Ticks, machine};
+use super::{background::median, cpu::Ticks};
 use crate::{
     client::Client,
     process::{Kind, Options, Server, free_ports},
@@ -33,8 +32,6 @@ pub struct Plan {
     pub scattered: bool,
     /// Puts a second.
     pub rate: u64,
-    pub rounds: u32,
-    pub etcd_rounds: u32,
 }
 
 impl Plan {
@@ -56,65 +53,18 @@ const BEFORE: Duration = Duration::from_secs(3);
 /// Timeout for a lease to expire.
 const LONGEST: Duration = Duration::from_secs(1_800);
 
-/// Runs the plan and returns the results as JSON. Conclave is first in `servers`.
+/// Measures `times` expiries and returns the results as JSON.
 ///
 /// # Errors
 /// Fails if a member fails, or granting takes half the TTL.
-pub async fn run(plan: &Plan) -> Result<Value> {
-    let mut servers = Vec::new();
-    for (kind, times) in [(Kind::Conclave, plan.rounds), (Kind::Etcd, plan.etcd_rounds)] {
-        let mut rounds = Vec::new();
-        for _ in 0..times {
-            let round = round(kind, plan).await?;
-            eprintln!("{} {round}", kind.name());
-            rounds.push(round);
-        }
-        if !rounds.is_empty() {
-            let (took, ratio) = (median(&rounds, "all_gone_s"), median(&rounds, "ratio"));
-            servers.push(json!({ "server": kind.name(), "all_gone_s": took, "ratio": ratio, "rounds": rounds }));
-        }
+pub async fn run(kind: Kind, times: u32, plan: &Plan) -> Result<Value> {
+    let mut rounds = Vec::new();
+    for _ in 0..times {
+        let round = round(kind, plan).await?;
+        eprintln!("{} {round}", kind.name());
+        rounds.push(round);
     }
-    Ok(
-        json!({ "machine": machine(), "commit": commit(), "leases": plan.leases, "rate": plan.rate, "scattered": plan.scattered, "servers": servers }),
-    )
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());
-    let mut out = format!(
-        "# Leases that run out at once\n\nOne member, commit {commit}, {machine}. {} leases with a key each have the same deadline; the keys are {}. \
-         {} puts a second arrive (open loop): for {} s while all is quiet, and from when the first lease is gone until the last one \
-         is. Before: the {} s in front of that, in which Conclave flushes its memtables. Stolen: what a hypervisor took of the cores, \
-         quiet and meanwhile. Medians of the rounds.\n\n\
-         | server | all gone, s | each | quiet p99, ms | p99 before, ms | p99 meanwhile, ms | ratio | each | stolen, % | puts that failed |\n\
-         |---|--:|---|--:|--:|--:|--:|---|---|--:|\n",
-        result["leases"],
-        if result["scattered"] == true { "scattered" } else { "in the order of their leases" },
-        result["rate"],
-        QUIET.as_secs(),
-        BEFORE.as_secs(),
-    );
-    for server in result["servers"].as_array().into_iter().flatten() {
-        let rounds = server["rounds"].as_array().map_or(&[][..], Vec::as_slice);
-        let each = |field: &str| {
-            let figures = rounds.iter().map(|round| format!("{:.2}", round[field].as_f64().unwrap_or(f64::NAN)));
-            figures.collect::<Vec<_>>().join(", ")
-        };
-        let [took, quiet, before, busy, ratio, failed] =
-            ["all_gone_s", "quiet_p99_ms", "before_p99_ms", "meanwhile_p99_ms", "ratio", "failed"]
-                .map(|field| median(rounds, field));
-        let percent = |round: &Value, field: &str| 100.0 * round[field].as_f64().unwrap_or(f64::NAN);
-        let stolen = |round| format!("{:.0}/{:.0}", percent(round, "quiet_stolen"), percent(round, "stolen"));
-        let stolen = rounds.iter().map(stolen).collect::<Vec<_>>().join(", ");
-        let (name, times, ratios) = (server["server"].as_str().unwrap_or_default(), each("all_gone_s"), each("ratio"));
-        let _ = writeln!(
-            out,
-            "| {name} | **{took:.2}** | {times} | {quiet:.2} | {before:.2} | {busy:.2} | **{ratio:.2}** | {ratios} | {stolen} | {failed} |"
-        );
-    }
-    out
+    Ok(json!({ "all_gone_s": median(&rounds, "all_gone_s"), "ratio": median(&rounds, "ratio"), "rounds": rounds }))
 }
 
 async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
@@ -152,7 +102,7 @@ async fn measure(client: &Client, kind: Kind, plan: &Plan, granting: Duration) -
     let ticks = Ticks::now()?;
     let last = seen(async || all_gone(client, plan).await).await?;
     let (stolen, puts) = (ticks.stolen_since()?, puts.stop().await?);
-    ensure!(first - BEFORE >= calm + QUIET, "leases ran out too soon for a quiet stretch: give a longer --ttl");
+    ensure!(first - BEFORE >= calm + QUIET, "leases expired before the baseline was measured: give a longer --ttl");
     let [quiet, before, during] =
         [(calm, calm + QUIET), (first - BEFORE, first), (first, last)].map(|(from, to)| puts.during(from, to));
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
@@ -267,7 +217,7 @@ impl Puts {
                 tasks.spawn(async move {
                     let (key, value) = (format!("put/{}", n % 1_000).into(), vec![b'v'; 256].into());
                     let put = client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await;
-                    noting.lock().expect("nobody panics with it").0.push((due, due.elapsed(), put.is_err()));
+                    noting.lock().expect("the lock is not poisoned").0.push((due, due.elapsed(), put.is_err()));
                     if kind == Kind::Etcd { Ok(()) } else { put.map(drop) }
                 });
             }
@@ -282,6 +232,6 @@ impl Puts {
     async fn stop(self) -> Result<Latencies> {
         self.stop.store(true, SeqCst);
         self.task.await??;
-        Ok(std::mem::take(&mut *self.seen.lock().expect("nobody panics with it")))
+        Ok(std::mem::take(&mut *self.seen.lock().expect("the lock is not poisoned")))
     }
 }

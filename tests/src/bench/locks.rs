@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
-    commit, machine, rank,
+    rank,
     sample::{Target, load, measure},
 };
 use crate::{
@@ -63,14 +63,14 @@ pub fn run(plan: &Plan) -> Result<Value> {
     let mut lines = Vec::new();
     for waiters in plan.waiters {
         let us = runtime.block_on(crowd(&conclave, waiters))?;
-        eprintln!("{waiters} wait in one line: {us:.0} us of the server's processor for each hand-over");
+        eprintln!("{waiters} waiters: {us:.0} µs of server CPU per handoff");
         lines.push(json!({ "waiters": waiters, "cpu_us_per_hand_over": us }));
     }
     let mut gaps = runtime.block_on(kills(&conclave.url(), plan.kills))?;
     let [p50, p99] = [0.5, 0.99].map(|part| rank(&mut gaps, part));
-    eprintln!("{} holders killed: the next one has it after {p50:.0} ms, p99 {p99:.0} ms", gaps.len());
+    eprintln!("{} holders killed: failover p50 {p50:.0} ms, p99 {p99:.0} ms", gaps.len());
     Ok(json!({
-        "machine": machine(), "commit": commit(), "seconds": plan.seconds, "rounds": plan.rounds, "cycles": cycles,
+        "seconds": plan.seconds, "rounds": plan.rounds, "cycles": cycles,
         "lines": lines, "kills": gaps.len(), "failover_p50_ms": p50, "failover_p99_ms": p99,
     }))
 }
@@ -141,7 +141,7 @@ async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
 /// Waits until the queue has `wanted` entries.
 async fn waiting(server: &Server, wanted: u32) -> Result<()> {
     let kv = crate::client::Client::connect(&server.url()).await?.kv;
-    crate::cluster::eventually("a line", async || {
+    crate::cluster::eventually("full wait queue", async || {
         let line = conclave_proto::etcdserverpb::RangeRequest {
             key: "crowd/".into(),
             range_end: "crowd0".into(),
@@ -149,7 +149,7 @@ async fn waiting(server: &Server, wanted: u32) -> Result<()> {
             ..Default::default()
         };
         let count = kv.clone().range(line).await?.into_inner().count;
-        ensure!(count == i64::from(wanted), "{count} stand there");
+        ensure!(count == i64::from(wanted), "{count} keys are queued");
         Ok(())
     })
     .await
@@ -178,7 +178,7 @@ async fn kills(url: &str, kills: u32) -> Result<Vec<f64>> {
 
 async fn waiting_for(url: &str, wanted: i64) -> Result<()> {
     let kv = crate::client::Client::connect(url).await?.kv;
-    crate::cluster::eventually("the next one stands in the line", async || {
+    crate::cluster::eventually("queued waiter", async || {
         let (key, range_end) = (format!("{LOCK}/").into(), format!("{LOCK}0").into());
         let line =
             conclave_proto::etcdserverpb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
@@ -186,36 +186,4 @@ async fn waiting_for(url: &str, wanted: i64) -> Result<()> {
         Ok(())
     })
     .await
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let number = |value: &Value| value.as_f64().map_or_else(|| "-".to_owned(), |number| format!("{number:.0}"));
-    let mut out = format!(
-        "# Locks\n\n{}, commit {}. A cycle takes a lock and gives it back. etcd: the mutex of its own client library.\n\n\
-         | contenders | etcd, cycles/s | Conclave, cycles/s | ratio |\n|---|---|---|---|\n",
-        result["machine"].as_str().unwrap_or_default(),
-        result["commit"].as_str().unwrap_or_default()
-    );
-    for row in result["cycles"].as_array().into_iter().flatten() {
-        out += &format!(
-            "| {} | {} | {} | **{:.1}** |\n",
-            row["contenders"],
-            number(&row["etcd_per_s"]),
-            number(&row["conclave_per_s"]),
-            row["ratio"].as_f64().unwrap_or_default()
-        );
-    }
-    out += "\n| wait in one line | server's CPU for a hand-over |\n|---|---|\n";
-    for row in result["lines"].as_array().into_iter().flatten() {
-        out += &format!("| {} | {} us |\n", row["waiters"], number(&row["cpu_us_per_hand_over"]));
-    }
-    out += &format!(
-        "\n{} holders were killed (`kill -9`): the next one had the lock after {} ms, 99 of 100 after {} ms.\n",
-        result["kills"],
-        number(&result["failover_p50_ms"]),
-        number(&result["failover_p99_ms"])
-    );
-    out
 }

@@ -23,12 +23,9 @@ use crate::{
 
 const SIZES: [(&str, u32); 2] = [("1 M", 1_000_000), ("10 M", 10_000_000)];
 const VALUE: u32 = 256;
-const ABOUT: &str = "Values have 256 B and do not compress. The first million keys come by a put each, the others a hundred to a \
-    transaction; an operation is a key there, and an event in the catch-up. Memory is the most that was resident (VmHWM): etcd's \
-    includes the pages of the file that it maps, Conclave's does not include the kernel's cache.";
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let (mut page, folder) = (Page::new("A million keys, and ten million", ABOUT, plan)?, tempfile::tempdir()?);
+    let (mut page, folder) = (Page::against_etcd()?, tempfile::tempdir()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = |kind: Kind| {
         let (data_dir, addresses) = (Some(folder.path().join(kind.name())), Some(free_ports()?));
@@ -41,11 +38,11 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         let once = |load| anyhow::Ok([vec![sample(0, load)?], vec![sample(1, load)?]]);
         page.row(&format!("growing to {size} keys"), &[], once(load("grow", 1_000, keys, VALUE))?)?;
         let gets = in_turns(plan.rounds, |side| sample(side, load("get", 64, keys, VALUE)))?;
-        page.row(&format!("get at random of {size} keys, 64 clients"), &[], gets)?;
+        page.row(&format!("random get from {size} keys, 64 clients"), &[], gets)?;
         let each = |figure: fn(&Server) -> Result<u64>| {
             anyhow::Ok([vec![figure(&sides[0].0)? as f64], vec![figure(&sides[1].0)? as f64]])
         };
-        page.figure(&format!("{size} keys: most memory, MB"), each(|server| Target::of(server).memory())?);
+        page.figure(&format!("{size} keys: peak memory, MB"), each(|server| Target::of(server).memory())?);
         page.figure(&format!("{size} keys: on disk, MB"), each(|server| Ok(on_disk(&server.data_dir)? >> 20))?);
         if keys == SIZES[0].1 {
             page.row(
@@ -55,7 +52,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
             )?;
         }
         let [ours, theirs] = sides.each_mut().map(|(server, options)| runtime.block_on(restart(server, options)));
-        page.figure(&format!("{size} keys: from kill -9 to a linearizable get, s"), [vec![ours?], vec![theirs?]]);
+        page.figure(&format!("{size} keys: restart after SIGKILL, s"), [vec![ours?], vec![theirs?]]);
     }
     Ok(page)
 }

@@ -3,13 +3,13 @@
 //! Both servers run throughout. Each load is measured in A B B A order, so that machine noise affects both equally, and
 //! the median is reported. CPU cost is the server processes' CPU time divided by the completed operations.
 //!
-//! Four benchmarks produce a [`Page`] of samples, which [`report`] renders: `one` (single members; `guarded` adds TLS
+//! Four benchmarks produce a [`Page`] of samples, which `report` renders: `one` (single members; `guarded` adds TLS
 //! and users), `three` (three members, with `failover`), `many` (millions of keys) and `others` (ZooKeeper and Consul).
 //! [`profile`] breaks down CPU time and compares it with lower bounds.
 //!
 //! [`catch_up`] and [`changes`] measure the latency of a [`background`] load during catch-up and administrative
 //! operations. [`availability`] covers faults, [`apiserver`] a real API server, [`locks`] lock handoffs, and [`size`]
-//! resource use as the store grows.
+//! resource use as the store grows. [`results`] publishes each run in `docs/benchmarks.md`.
 
 pub mod apiserver;
 pub mod availability;
@@ -29,23 +29,24 @@ mod others;
 mod page;
 pub mod profile;
 pub mod queues;
-pub mod report;
+mod report;
+pub mod results;
 mod sample;
 pub mod size;
 pub mod stacks;
 mod storms;
+mod tables;
 mod three;
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
 
 pub use page::Page;
 
 use crate::process::root;
 
-/// The benchmark pages, by file name.
+/// The comparisons, by section name.
 pub const PAGES: [(&str, Measure); 4] =
     [("one-member", one::run), ("three-members", three::run), ("many-keys", many::run), ("others", others::run)];
 
@@ -105,15 +106,4 @@ fn middle(values: &mut [f64]) -> f64 {
 pub(crate) fn commit() -> String {
     let output = Command::new("git").current_dir(root()).args(["rev-parse", "--short", "HEAD"]).output();
     output.map_or_else(|_| String::new(), |o| String::from_utf8_lossy(&o.stdout).trim().to_owned())
-}
-
-/// Writes the JSON and Markdown results.
-///
-/// # Errors
-/// Fails if the directory cannot be written.
-pub fn write(result: &Value, table: &str, folder: &Path, name: &str) -> Result<()> {
-    fs::create_dir_all(folder)?;
-    fs::write(folder.join(format!("{name}.json")), serde_json::to_string_pretty(result)? + "\n")?;
-    fs::write(folder.join(format!("{name}.md")), table)?;
-    Ok(())
 }

@@ -25,12 +25,12 @@ const THIRD: Goal = CpuAtMost(1.0 / 3.0);
 const TWICE: Goal = RateAtLeast(2.0);
 
 const PUTS: &[Row] = &[
-    ("echo (a health check), 1 client", Load { clients: 1, ..ECHO }, None, &[]),
-    ("echo, 64 clients", ECHO, None, &[]),
+    ("health check, 1 client", Load { clients: 1, ..ECHO }, None, &[]),
+    ("health check, 64 clients", ECHO, None, &[]),
     ("put 256 B, 1 client", Load { clients: 1, ..PUT }, None, &[]),
     ("put 256 B, 64 clients", PUT, None, &[THIRD, CpuAtMost(0.2)]),
     ("put 256 B, 1,000 clients", Load { clients: 1_000, ..PUT }, None, &[THIRD, CpuAtMost(0.2), TWICE]),
-    ("put 256 B, open loop, 4,000 a second", Load { clients: 256, ..PUT }, Some(4_000.0), &[]),
+    ("put 256 B, 4,000 per second", Load { clients: 256, ..PUT }, Some(4_000.0), &[]),
 ];
 const COMPACTED: &[Row] = &[
     (
@@ -57,35 +57,35 @@ const GETS: &[Row] = &[
     ("get, 1,000 clients", Load { clients: 1_000, ..GET }, None, &[THIRD, CpuAtMost(0.125), TWICE]),
     ("serializable get, 64 clients", Load { load: "get-local", ..GET }, None, &[]),
     ("count of 10,000 keys, 16 clients", load("count", 16, 10_000, 256), None, &[]),
-    ("nine gets to a put, 64 clients", Load { load: "mixed", ..GET }, None, &[]),
+    ("90% gets and 10% puts, 64 clients", Load { load: "mixed", ..GET }, None, &[]),
     ("nested transaction, 64 clients", Load { load: "nested", ..GET }, None, &[]),
-    ("Kubernetes' update of 1 KiB, 64 clients", load("update", 64, 64, 1_024), None, &[]),
+    ("Kubernetes-style update of 1 KiB, 64 clients", load("update", 64, 64, 1_024), None, &[]),
 ];
 const LISTS: &[Row] = &[
     ("list of 500 × 1 KiB, 16 clients", LIST, None, &[TWICE]),
     ("list of 10,000 × 1 KiB, 4 clients", Load { load: "list-all", clients: 4, ..LIST }, None, &[TWICE]),
-    ("the same by RangeStream", Load { load: "stream", clients: 4, ..LIST }, None, &[]),
-    ("list of 500 of 1,000 keys that change 2,000 times a second", load("list-churn", 16, 1_000, 1_024), None, &[]),
+    ("RangeStream of 10,000 × 1 KiB, 4 clients", Load { load: "stream", clients: 4, ..LIST }, None, &[]),
+    ("list of 500 of 1,000 keys, during 2,000 puts per second", load("list-churn", 16, 1_000, 1_024), None, &[]),
 ];
 const WATCHES: &[Row] = &[
     ("events, 1,000 watchers of one prefix", FAN_OUT, None, &[CpuAtMost(0.2)]),
-    ("the same at 50 puts a second", FAN_OUT, Some(50.0), &[P99AtMost(0.5)]),
+    ("events, 1,000 watchers, 50 puts per second", FAN_OUT, Some(50.0), &[P99AtMost(0.5)]),
     ("events, 10,000 watchers of one prefix", Load { clients: 10_000, ..FAN_OUT }, None, &[]),
-    ("events, 10,000 keys and 100 watchers of them all", load("watch", 100, 10_000, 256), None, &[]),
+    ("events, 100 watchers of 10,000 keys", load("watch", 100, 10_000, 256), None, &[]),
     ("events, 10,000 keys with a watcher each", load("watch-each", 10_000, 10_000, 256), None, &[]),
 ];
 const LEASES: &[Row] = &[
     ("lease grant, 64 clients", load("grant", 64, 1, 1), None, &[]),
     ("lease keepalive, 64 clients", load("keepalive", 64, 1, 1), None, &[]),
-    ("one lock by the Lock service, 16 clients take turns", load("lock", 16, 1, 1), None, &[]),
+    ("Lock service, 16 clients on one lock", load("lock", 16, 1, 1), None, &[]),
 ];
 const KUBERNETES: &[Row] = &[
-    ("writes of a Kubernetes of 1,000 nodes", load("kubernetes", 64, 1_000, 2_048), None, &[]),
-    ("writes of a Kubernetes of 5,000 nodes", load("kubernetes", 64, 5_000, 2_048), None, &[]),
+    ("writes of a modelled Kubernetes, 1,000 nodes", load("kubernetes", 64, 1_000, 2_048), None, &[]),
+    ("writes of a modelled Kubernetes, 5,000 nodes", load("kubernetes", 64, 5_000, 2_048), None, &[]),
 ];
 const WITH_TLS: &[Row] = &[("put 256 B, 64 clients, TLS", PUT, None, &[]), ("get, 64 clients, TLS", GET, None, &[])];
 const BY_A_USER: &[Row] =
-    &[("put 256 B, 64 clients, by a user", PUT, None, &[]), ("get, 64 clients, by a user", GET, None, &[])];
+    &[("put 256 B, 64 clients, authenticated", PUT, None, &[]), ("get, 64 clients, authenticated", GET, None, &[])];
 const NOISE: &[Row] = &[
     ("noise: put 256 B, 64 clients, Conclave on both sides", PUT, None, &[]),
     ("noise: get, 64 clients, Conclave on both sides", GET, None, &[]),
@@ -107,12 +107,8 @@ const GROUPS: [(&[Row], Kind, Wants); 12] = [
     (NOISE, Kind::Conclave, Wants::Nothing),
 ];
 
-const ABOUT: &str = "Clients wait for their answers, unless a rate is named: then latency counts from when a request was due. The latency \
-    of an event counts from the start of its put. The Kubernetes is a model (`tests/peers/loadgen/kubernetes.go`): every node renews \
-    its lease and changes a pod every 10 s, while three API servers watch and four controllers each list a tenth of all pods every second.";
-
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let (mut page, papers) = (Page::new("One member against one of etcd", ABOUT, plan)?, Papers::new()?);
+    let (mut page, papers) = (Page::against_etcd()?, Papers::new()?);
     for (rows, peer, wants) in GROUPS {
         let rows: Vec<_> = rows.iter().filter(|(name, ..)| plan.has(name)).collect();
         if rows.is_empty() {

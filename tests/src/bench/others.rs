@@ -26,8 +26,6 @@ const ROWS: [(&str, Load); 3] =
     [("put 256 B, 1 client", Load { clients: 1, ..PUT }), ("put 256 B, 64 clients", PUT), ("get, 64 clients", GET)];
 /// Warm-up seconds per load, for Java's JIT compiler.
 const WARM: u32 = 5;
-const ABOUT: &str = "Each is called by its own protocol, and those cost the generator very different CPU: gRPC most, ZooKeeper's least. \
-    ZooKeeper and Consul keep no history and hold all keys in memory.";
 
 /// A ZooKeeper or Consul server.
 struct Other {
@@ -46,9 +44,7 @@ impl Drop for Other {
 type Start = fn(&Path) -> Result<Option<Other>>;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let mut page = Page::new("One member against ZooKeeper and Consul", ABOUT, plan)?;
-    page.versions.clear();
-    page.peer = "the other".to_owned();
+    let mut page = Page::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for (name, start) in [("ZooKeeper", zookeeper as Start), ("Consul", consul)] {
         let folder = tempfile::tempdir()?;

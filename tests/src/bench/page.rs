@@ -1,25 +1,18 @@
 //! Raw samples of a comparison, stored as JSON and rendered by [`report`](super::report).
 
-use std::{fs, path::Path, process::Command};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::{Plan, commit, machine, report, sample::Sample};
+use super::{report, sample::Sample};
 use crate::process::Kind;
 
-/// One page of `docs/benchmarks`. Of every pair, the first is Conclave's and the second its peer's.
-#[derive(Debug, Deserialize, Serialize)]
+/// The samples of one comparison. In each pair, Conclave's are first.
+#[derive(Debug, Default, Deserialize, Serialize)]
 pub struct Page {
-    pub(super) title: String,
-    /// Explanatory notes for the rows.
-    pub(super) about: String,
-    pub(super) peer: String,
     /// Versions of the compared systems.
     pub(super) versions: Vec<String>,
-    pub(super) commit: String,
-    pub(super) machine: String,
-    pub(super) seconds: u32,
     pub(super) rows: Vec<Row>,
     pub(super) figures: Vec<Figure>,
 }
@@ -50,18 +43,9 @@ pub(super) enum Goal {
 }
 
 impl Page {
-    pub(super) fn new(title: &str, about: &str, plan: &Plan) -> Result<Self> {
-        Ok(Self {
-            title: title.to_owned(),
-            about: about.to_owned(),
-            peer: Kind::Etcd.name().to_owned(),
-            versions: vec![first_line(Command::new(Kind::Etcd.program()?).arg("--version"))?],
-            commit: commit(),
-            machine: machine(),
-            seconds: plan.seconds,
-            rows: Vec::new(),
-            figures: Vec::new(),
-        })
+    pub(super) fn against_etcd() -> Result<Self> {
+        let versions = vec![first_line(Command::new(Kind::Etcd.program()?).arg("--version"))?];
+        Ok(Self { versions, ..Self::default() })
     }
 
     /// # Errors
@@ -78,26 +62,6 @@ impl Page {
     pub(super) fn figure(&mut self, name: &str, values: [Vec<f64>; 2]) {
         eprintln!("{name:<64} {values:.2?}");
         self.figures.push(Figure { name: name.to_owned(), values });
-    }
-
-    /// # Errors
-    /// Fails if `NAME.json` is missing or invalid.
-    pub fn read(folder: &Path, name: &str) -> Result<Self> {
-        let path = folder.join(format!("{name}.json"));
-        Ok(serde_json::from_slice(&fs::read(&path).with_context(|| path.display().to_string())?)?)
-    }
-
-    /// Writes the JSON, table and chart.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be written.
-    pub fn write(&self, folder: &Path, name: &str) -> Result<()> {
-        fs::create_dir_all(folder)?;
-        // A sample a line.
-        let json = serde_json::to_string(self)?.replace(r#"{""#, "\n{\"");
-        fs::write(folder.join(format!("{name}.json")), json.trim_start().to_owned() + "\n")?;
-        fs::write(folder.join(format!("{name}.md")), report::markdown(self, name))?;
-        Ok(fs::write(folder.join(format!("{name}.svg")), report::picture(self))?)
     }
 }
 

@@ -4,18 +4,18 @@
 
 use std::{
     collections::BTreeMap,
-    fmt::Write as _,
     fs,
     path::Path,
     process::{Command, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
 
 use super::{
-    ROOMY, commit,
+    ROOMY,
     flame::Flame,
-    floors, machine,
+    floors,
     one::{ECHO, FAN_OUT, GET, PUT},
     report::digits,
     sample::{Load, Sample, Target, load, measure},
@@ -52,12 +52,10 @@ const PARTS: [(&str, &str, &[&str]); 12] = [
     ("raft", "#e9c", &["raft::", "node::drive", "node::core", "raft_thread", "::peer::"]),
     ("log", "#c9e", &["node::log"]),
     ("watch", "#9d7", &["::watch::"]),
-    ("apply, and reading", "#fc7", &["::state::", "::mvcc::", "::engine::", "apply_thread"]),
+    ("apply and read", "#fc7", &["::state::", "::mvcc::", "::engine::", "apply_thread"]),
     ("handlers and runtime", "#ad9", &["conclave_server::", "tokio::"]),
 ];
-const UNKNOWN: &str = "not told";
-/// Delimits the generated section of `performance.md`.
-const MARK: &str = "<!-- make profile -->\n";
+const UNKNOWN: &str = "other";
 
 fn part(function: &str) -> Option<(&'static str, &'static str)> {
     let found = PARTS.iter().find(|(.., words)| words.iter().any(|word| function.contains(word)));
@@ -74,7 +72,7 @@ fn record(target: &Target<'_>, load: Load, seconds: u32) -> Result<String> {
     // `perf` records until the stdin of `cat` closes.
     let mut perf = perf.args(["--", "cat"]).stdin(Stdio::piped()).spawn().context("perf (Debian: linux-perf)")?;
     let measured = measure(target, load, None, seconds);
-    ensure!(perf.wait()?.success(), "perf may not look into the kernel: be root, or lower kernel.perf_event_paranoid");
+    ensure!(perf.wait()?.success(), "perf cannot profile the kernel: run as root, or lower kernel.perf_event_paranoid");
     measured?;
     let script =
         Command::new("perf").args(["script", "--no-inline", "--fields=comm,ip,sym", "--input"]).arg(&file).output()?;
@@ -109,30 +107,22 @@ fn is_plumbing(function: &str) -> bool {
         .any(|start| function.starts_with(start))
 }
 
-fn floors_of(echoes: &[Sample; 2], put: &Sample) -> Result<String> {
-    let ((sync_ms, sync_us), [alone, many]) = (floors::fdatasync(PUT.value as usize)?, echoes);
-    let (rocksdb, least_ms) = (floors::rocksdb(PUT.value as usize, 32)?, sync_ms + alone.p50_ms);
-    Ok(format!(
-        "| floor | CPU µs | p50 ms |\n|---|--:|--:|\n\
-         | echo on the same gRPC stack (a health check), 1 client | {:.1} | {:.3} |\n\
-         | the same, 64 clients | {:.1} | |\n\
-         | a write of 256 B and its `fdatasync`, in a loop | {sync_us:.1} | {sync_ms:.3} |\n\
-         | a put's records to RocksDB as it comes, 32 in a batch, flushed | {rocksdb:.1} | |\n\n\
-         A put of one client takes {:.3} ms: **{:.1}** times one sync and one echo.\n",
-        alone.server_cpu_us,
-        alone.p50_ms,
-        many.server_cpu_us,
-        put.p50_ms,
-        put.p50_ms / least_ms,
-    ))
+fn floors_of([alone, many]: &[Sample; 2], put: &Sample) -> Result<Value> {
+    let (sync_ms, sync_us) = floors::fdatasync(PUT.value as usize)?;
+    Ok(json!([
+        { "name": "health check, 1 client", "cpu_us": alone.server_cpu_us, "p50_ms": alone.p50_ms },
+        { "name": "health check, 64 clients", "cpu_us": many.server_cpu_us },
+        { "name": "256 B write and fdatasync", "cpu_us": sync_us, "p50_ms": sync_ms },
+        { "name": "put in plain RocksDB, batches of 32", "cpu_us": floors::rocksdb(PUT.value as usize, 32)? },
+        { "name": "put in Conclave, 1 client", "p50_ms": put.p50_ms },
+    ]))
 }
 
-/// Returns the profile tables. If `docs` is set, also writes them to `performance.md` and the flame graphs to
-/// `benchmarks`.
+/// Returns the profile as JSON. Writes flame graphs to `graph_dir`, if it is set.
 ///
 /// # Errors
 /// Fails if a member or `perf` fails.
-pub fn run(seconds: u32, docs: Option<&Path>) -> Result<String> {
+pub fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
     let mut columns = Vec::new();
     for (head, picture, members, load) in COLUMNS {
         let cluster = Cluster::unproxied(Kind::Conclave, members, vec![ROOMY.to_owned()])?;
@@ -140,35 +130,23 @@ pub fn run(seconds: u32, docs: Option<&Path>) -> Result<String> {
         let target = Target { servers, endpoints: cluster.urls() };
         let (sample, script) = (measure(&target, load, None, seconds)?, record(&target, load, seconds)?);
         let (shares, flame) = fold(&script);
-        if let Some((docs, name)) = docs.zip(picture) {
-            fs::write(docs.join(format!("benchmarks/flame-{name}.svg")), flame.svg(head))?;
+        if let Some((dir, name)) = graph_dir.zip(picture) {
+            fs::write(dir.join(format!("flame-{name}.svg")), flame.svg(head))?;
         }
         eprintln!("{head}: {} µs", digits(sample.server_cpu_us));
         columns.push((sample, shares));
     }
-    let mut out = format!(
-        "Commit {}, {}. CPU µs of the server for one operation; values have 256 B, in the list 1 KiB.\n\n| | {} |\n|---|{}\n",
-        commit(),
-        machine(),
-        COLUMNS.map(|(head, ..)| head).join(" | "),
-        "--:|".repeat(COLUMNS.len()),
-    );
+    let mut parts = Vec::new();
     for name in PARTS.iter().map(|(name, ..)| *name).chain([UNKNOWN]) {
-        let cell = |(sample, shares): &(Sample, BTreeMap<_, f64>)| {
-            digits(sample.server_cpu_us * shares.get(name).unwrap_or(&0.0))
-        };
-        let _ = writeln!(out, "| {name} | {} |", columns.iter().map(cell).collect::<Vec<_>>().join(" | "));
+        let cpu_us = columns.iter().map(|(sample, shares)| sample.server_cpu_us * shares.get(name).unwrap_or(&0.0));
+        parts.push(json!({ "name": name, "cpu_us": cpu_us.collect::<Vec<_>>() }));
     }
-    let all: Vec<_> = columns.iter().map(|(sample, _)| format!("**{}**", digits(sample.server_cpu_us))).collect();
+    let totals: Vec<_> = columns.iter().map(|(sample, _)| sample.server_cpu_us).collect();
+    parts.push(json!({ "name": "total", "cpu_us": totals }));
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let echo = |clients| measure(&Target::of(&server), Load { clients, ..ECHO }, None, seconds);
-    let _ = write!(out, "| **all** | {} |\n\n{}", all.join(" | "), floors_of(&[echo(1)?, echo(64)?], &columns[0].0)?);
-    if let Some(page) = docs.map(|docs| docs.join("performance.md")) {
-        let text = fs::read_to_string(&page)?;
-        let [before, _, after] = text.split(MARK).collect::<Vec<_>>()[..] else { anyhow::bail!("no two of {MARK}") };
-        fs::write(page, [before, &out, after].join(MARK))?;
-    }
-    Ok(out)
+    let floors = floors_of(&[echo(1)?, echo(64)?], &columns[0].0)?;
+    Ok(json!({ "loads": COLUMNS.map(|(head, ..)| head), "parts": parts, "floors": floors }))
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Benchmarks the client's queue, topic and assigner on Conclave and etcd, while killing worker processes.
 
 use std::{
-    fmt::Write,
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Child, Command},
@@ -18,7 +17,7 @@ use conclave_client::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{background::lasting, commit, cpu::seconds_of, machine, rank};
+use super::{background::lasting, cpu::seconds_of, rank};
 use crate::process::{Kind, Options, Server};
 
 const WORKERS: usize = 4;
@@ -224,7 +223,7 @@ async fn hand_overs(server: &Server) -> Result<Value> {
 /// # Errors
 /// Fails if a server or a client fails, or a guarantee is violated.
 pub async fn run(count: usize) -> Result<Value> {
-    let mut result = json!({ "machine": machine(), "commit": commit() });
+    let mut result = json!({});
     for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
         let (batched, single) = (jobs(kind, count, 64).await?, jobs(kind, 5_000, 1).await?);
         let server = Server::start(kind, &Options::default())?;
@@ -234,34 +233,4 @@ pub async fn run(count: usize) -> Result<Value> {
         eprintln!("{}: {}", kind.name(), result[kind.name()]);
     }
     Ok(result)
-}
-
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let [machine, commit] = ["machine", "commit"].map(|field| result[field].as_str().unwrap_or_default());
-    let mut page = format!(
-        "# Queues, topics and shards\n\nMade by `make queues` at `{commit}` on {machine}: one member, one run, our client library on both, bodies of \
-         {BODY_BYTES} bytes.\nOne producer and {WORKERS} worker processes share the cores with the server. The program fails if a job is lost or is run by \
-         two at once.\n\n| | Conclave | etcd 3.7.1 |\n|---|--:|--:|\n"
-    );
-    for (what, part, field) in [
-        ("jobs, in batches of 64", "batched", "jobs"),
-        ("… workers killed", "batched", "kills"),
-        ("… jobs run again", "batched", "run_again"),
-        ("… put, claimed and done in a second", "batched", "per_s"),
-        ("… µs of the server's processor for each", "batched", "cpu_us"),
-        ("jobs one by one, in a second", "single", "per_s"),
-        ("… µs of the server's processor for each", "single", "cpu_us"),
-        ("an idle server: ms of processor in a second", "idle", "without"),
-        ("… with 100 workers at an empty queue", "idle", "with"),
-        ("records appended in a second, 16 partitions", "topic", "appended_per_s"),
-        ("records that one consumer commits in a second", "topic", "consumed_per_s"),
-        ("ms until a newcomer has 32 of 64 shards, median", "shards", "join_ms"),
-        ("ms until those of a killed owner have moved, median", "shards", "death_ms"),
-    ] {
-        let [ours, theirs] =
-            [Kind::Conclave, Kind::Etcd].map(|kind| result[kind.name()][part][field].as_f64().unwrap_or(f64::NAN));
-        let _ = writeln!(page, "| {what} | {ours:.0} | {theirs:.0} |");
-    }
-    page
 }

@@ -1,6 +1,6 @@
 //! Measures memory, restart, list, compaction, backup and member addition at increasing store sizes.
 
-use std::{fmt::Write as _, ops::Range, time::Instant};
+use std::{ops::Range, time::Instant};
 
 use anyhow::{Result, ensure};
 use conclave_proto::etcdserverpb as pb;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     background::{forget, value},
     changes::{come, go},
-    commit, machine, rank,
+    rank,
 };
 use crate::{
     client::Client,
@@ -23,20 +23,6 @@ const KEYS_A_GIB: u64 = 1 << 20;
 /// Puts per transaction, and keys between compactions. Compacting avoids storing all data twice.
 const TOGETHER: u64 = 128;
 const COMPACTED: u64 = KEYS_A_GIB / 4;
-
-/// Field, header and decimal places.
-const COLUMNS: [(&str, &str, usize); 10] = [
-    ("gib", "GiB of values", 0),
-    ("disk_gib", "GiB on disk", 1),
-    ("memory_mb", "most memory, MB", 0),
-    ("restart_s", "kill -9 to a linearizable get, s", 2),
-    ("get_ms", "get, ms", 2),
-    ("list_ms", "list of 500, ms", 1),
-    ("compaction_ms", "compaction answered, ms", 1),
-    ("backup_s", "backup, s a GiB", 1),
-    ("newcomer_s", "newcomer, s a GiB", 1),
-    ("fill_s", "filling, s a GiB", 0),
-];
 
 fn key(number: u64) -> bytes::Bytes {
     format!("/registry/pods/namespace-{:05}/pod-{number:010}", number / 1_000).into()
@@ -98,7 +84,7 @@ async fn grow(cluster: &mut Growing, from: u64, gib: u64) -> Result<Value> {
     let row = json!({
         "gib": gib, "disk_gib": disk as f64 / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb), "restart_s": restart,
         "get_ms": get, "list_ms": list, "compaction_ms": compaction * 1e3, "backup_s": backup / gib as f64,
-        "newcomer_s": newcomer / gib as f64, "fill_s": filled / (gib - from) as f64,
+        "add_member_s": newcomer / gib as f64, "fill_s": filled / (gib - from) as f64,
     });
     eprintln!("{row}");
     go(cluster).await.map(|()| row)
@@ -114,23 +100,5 @@ pub async fn run(sizes: &[u64]) -> Result<Value> {
         ensure!(gib > from, "sizes must rise");
         rows.push(grow(&mut cluster, *from, *gib).await?);
     }
-    Ok(json!({ "machine": machine(), "commit": commit(), "rows": rows }))
-}
-
-/// Formats the results as Markdown.
-#[must_use]
-pub fn markdown(result: &Value) -> String {
-    let [commit, machine] = ["commit", "machine"].map(|field| result[field].as_str().unwrap_or_default());
-    let mut out = format!(
-        "# What size costs\n\nOne member with default flags and no quota, commit {commit}, {machine}. Values have 1 KiB and do not \
-         compress, so each GiB is a million keys; they are written in the order of their keys. Memory is the most that the member or \
-         a newcomer ever had resident; the kernel's cache comes on top. Gets and lists are medians, at random places.\n\n| {} |\n|{}\n",
-        COLUMNS.map(|(_, head, _)| head).join(" | "),
-        "--:|".repeat(COLUMNS.len()),
-    );
-    for row in result["rows"].as_array().into_iter().flatten() {
-        let cells = COLUMNS.map(|(field, _, digits)| format!("{:.digits$}", row[field].as_f64().unwrap_or(f64::NAN)));
-        let _ = writeln!(out, "| {} |", cells.join(" | "));
-    }
-    out
+    Ok(json!({ "rows": rows }))
 }

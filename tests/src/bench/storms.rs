@@ -27,10 +27,10 @@ pub(super) enum Storm {
 
 impl Storm {
     pub(super) const ALL: [(Self, &str); 4] = [
-        (Self::SlowReaders, "1,000 watch streams of all keys read nothing"),
-        (Self::Watches, "1,000 watches a second are made and cancelled"),
-        (Self::Leases, "1,000 leases a second are granted and run out"),
-        (Self::Connections, "1,000 connections a second are opened, 5,000 held"),
+        (Self::SlowReaders, "1,000 watch streams on all keys stop reading"),
+        (Self::Watches, "1,000 watches per second are created and cancelled"),
+        (Self::Leases, "1,000 leases per second are granted and expire"),
+        (Self::Connections, "1,000 connections per second are opened, 5,000 held"),
     ];
 
     pub(super) async fn rage(self, url: String) -> Result<Infallible> {

@@ -16,12 +16,12 @@ const QUARTER: &[Goal] = &[Goal::CpuAtMost(0.25)];
 const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
     ("put 256 B, 1 client, to the leader", Load { clients: 1, ..PUT }, false, &[]),
     ("put 256 B, 64 clients, to the leader", PUT, false, QUARTER),
-    ("put 256 B, 64 clients, to all", PUT, true, QUARTER),
+    ("put 256 B, 64 clients, to all members", PUT, true, QUARTER),
     ("put 256 B, 1,000 clients, to the leader", Load { clients: 1_000, ..PUT }, false, QUARTER),
-    ("put 256 B, 1,000 clients, to all", Load { clients: 1_000, ..PUT }, true, QUARTER),
-    ("get, 64 clients, to all", GET, true, &[]),
+    ("put 256 B, 1,000 clients, to all members", Load { clients: 1_000, ..PUT }, true, QUARTER),
+    ("get, 64 clients, to all members", GET, true, &[]),
 ];
-const GAP: &str = "kill -9 of the leader: longest gap between acknowledged writes, ms";
+const GAP: &str = "write gap after the leader is killed, ms";
 
 async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
     let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
@@ -30,13 +30,7 @@ async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
 }
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let about = format!(
-        "CPU is that of all three members. The leader is killed under writes to the others, which begin every 5 ms, and starts again after \
-         {} s of {:.0} writes a second. Timers are the defaults of both: 100 ms, 1 s.",
-        plan.seconds,
-        failover::AWAY_RATE,
-    );
-    let mut page = Page::new("Three members against three of etcd", &about, plan)?;
+    let mut page = Page::against_etcd()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = |kind| Cluster::unproxied(kind, 3, Vec::new());
     let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
@@ -45,13 +39,13 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         page.row(name, goals, in_turns(plan.rounds, sample)?)?;
     }
     let memory = |side: usize| anyhow::Ok(vec![runtime.block_on(target(&clusters[side], true))?.memory()? as f64]);
-    page.figure("most memory of the three, MB", [memory(0)?, memory(1)?]);
+    page.figure("peak memory of all members, MB", [memory(0)?, memory(1)?]);
     if plan.has(GAP) {
         let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
         let [(gaps, rejoins), (their_gaps, their_rejoins)] =
             in_turns(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());
         page.figure(GAP, [gaps, their_gaps]);
-        page.figure("from its next start until it has caught up, ms", [rejoins, their_rejoins]);
+        page.figure("restart and catch-up of the killed member, ms", [rejoins, their_rejoins]);
     }
     Ok(page)
 }

@@ -1,14 +1,12 @@
 //! `make locks`: benchmarks lock handoffs, long wait queues and killed holders.
 
-use std::path::PathBuf;
-
 use anyhow::{Result, ensure};
 use clap::Parser;
 use conclave_tests::{
     bench::{
         self,
-        locks::{Plan, markdown, run},
-        write,
+        locks::{Plan, run},
+        results::Output,
     },
     holder::hold,
 };
@@ -28,9 +26,8 @@ struct Args {
     /// Fail if the p99 lock failover time exceeds this many ms.
     #[arg(long, default_value_t = 1_000.0)]
     failover_ms: f64,
-    /// Optional directory for the JSON and Markdown results.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
     /// Only hold a lock, given a URL and a lock name.
     #[arg(long, hide = true, num_args = 2)]
     hold: Option<Vec<String>>,
@@ -43,11 +40,8 @@ fn main() -> Result<()> {
     }
     bench::must_be_measurable()?;
     let result = run(&Plan { contenders, seconds, rounds, kills, waiters: [100, 9_000] })?;
-    println!("{}", markdown(&result));
-    if let Some(folder) = out {
-        write(&result, &markdown(&result), &folder, "locks")?;
-    }
+    out.report("locks", &result)?;
     let p99 = result["failover_p99_ms"].as_f64().unwrap_or(f64::INFINITY);
-    ensure!(kills == 0 || p99 <= failover_ms, "the next one has the lock after {p99:.0} ms at p99");
+    ensure!(kills == 0 || p99 <= failover_ms, "the p99 lock failover time is {p99:.0} ms");
     Ok(())
 }

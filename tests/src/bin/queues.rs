@@ -1,11 +1,9 @@
 //! `make queues`: benchmarks a million jobs with killed workers, topic throughput and shard handoffs.
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 use clap::Parser;
 use conclave_tests::{
-    bench::{self, queues},
+    bench::{self, queues, results::Output},
     process::Kind,
 };
 
@@ -17,9 +15,8 @@ struct Args {
     /// Only the jobs, on Conclave, in batches of this size.
     #[arg(long)]
     batch: Option<usize>,
-    /// Optional directory for the JSON and Markdown results.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
     /// Run as a worker, given a URL and a batch size.
     #[arg(long, hide = true, num_args = 2)]
     work: Option<Vec<String>>,
@@ -36,6 +33,5 @@ async fn main() -> Result<()> {
     }
     bench::must_be_measurable()?;
     let result = queues::run(jobs).await?;
-    println!("{}", queues::markdown(&result));
-    out.map_or(Ok(()), |folder| bench::write(&result, &queues::markdown(&result), &folder, "queues"))
+    out.report("queues", &result)
 }

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{client::PATIENCE, cluster::Cluster, process::Kind};
 
-/// Exit codes for engine and log disk errors, and for a removed member (`docs/operations/failing-disk.md`).
+/// Exit codes for engine and log disk errors, and for a removed member (`docs/reference/exit-codes.md`).
 const OF_DISKS: [i32; 2] = [74, 75];
 const REMOVED: i32 = 79;
 /// Timeout per member in a rolling restart; another fault may keep it from responding.

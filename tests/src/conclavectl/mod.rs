@@ -1,11 +1,9 @@
 //! Compares the output and exit codes of `conclavectl` and the real `etcdctl`.
 //!
-//! Each tool has its own server with the same history, so a mutating command runs once on each. The result is the table
-//! in `docs/conclavectl.md` ([`document`]). A difference without a documented reason is a failure.
+//! Each tool has its own server with the same history, so a mutating command runs once on each. A difference
+//! is a failure unless its case gives a reason.
 
 mod cases;
-
-use std::fmt::Write;
 
 use anyhow::{Context, Result};
 
@@ -13,7 +11,7 @@ use crate::{
     etcdctl::{Bare, Ctl, FORMATS, Printed, without_numbers},
     process::{Kind, Options, Server, conclavectl},
 };
-use cases::{CASES, Case, Forms, INTRODUCTION};
+use cases::{CASES, Case, Forms};
 
 /// The result of one case on one kind of server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +27,7 @@ pub enum Outcome {
     },
 }
 
-/// One line of the table.
+/// The outcomes of one case.
 #[derive(Clone, Debug)]
 pub struct Row {
     case: &'static Case,
@@ -155,44 +153,12 @@ pub async fn compare() -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The rows as a document.
-#[must_use]
-pub fn document(rows: &[Row]) -> String {
-    let mut out = INTRODUCTION.to_owned();
-    let mut section = "";
-    for row in rows {
-        if row.case.section != section {
-            section = row.case.section;
-            write!(out, "\n### {section}\n\n| line | forms | against etcd | against Conclave |\n|---|---|---|---|\n")
-                .expect("writing to a string cannot fail");
-        }
-        let line = row.case.line.replace('|', "\\|");
-        let stdin = if row.case.stdin.is_empty() { "" } else { " (reads the standard input)" };
-        let outcomes = row.outcomes.iter().map(|(_, outcome)| match outcome {
-            Outcome::Same => "same".to_owned(),
-            Outcome::Differs(why) => format!("differs: {why}"),
-            Outcome::Broken { form, .. } => format!("**differs** ({form})"),
-        });
-        let outcomes = outcomes.collect::<Vec<_>>().join(" | ");
-        let _ = writeln!(out, "| `{line}`{stdin} | {} | {outcomes} |", row.case.forms.describe());
-    }
-    out
-}
-
 impl Forms {
     fn names(self) -> &'static [&'static str] {
         match self {
             Self::Default => &["simple"],
             Self::All => &FORMATS,
             Self::Text => &["simple", "fields", "json", "table"],
-        }
-    }
-
-    fn describe(self) -> &'static str {
-        match self {
-            Self::Default => "simple",
-            Self::All => "all five",
-            Self::Text => "all but protobuf",
         }
     }
 }

@@ -55,13 +55,22 @@ impl Transcript {
     }
 }
 
-#[test]
-fn getting_started_prints_the_documented_output() -> Result<()> {
+fn check_on_one_member(page: &str) -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut transcript = Transcript::default();
     writeln!(transcript.script, "export ETCDCTL_ENDPOINTS={}", server.url())?;
-    transcript.add_blocks(&fs::read_to_string(root().join("docs/getting-started.md"))?)?;
+    transcript.add_blocks(&fs::read_to_string(root().join(page))?)?;
     transcript.check()
+}
+
+#[test]
+fn getting_started_prints_the_documented_output() -> Result<()> {
+    check_on_one_member("docs/getting-started.md")
+}
+
+#[test]
+fn authentication_guide_prints_the_documented_output() -> Result<()> {
+    check_on_one_member("docs/operations/auth.md")
 }
 
 #[test]

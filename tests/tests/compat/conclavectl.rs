@@ -3,11 +3,11 @@
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
-    conclavectl::{compare, document},
+    conclavectl::compare,
     etcdctl::Bare,
     growing::Growing,
     names::Names,
-    process::{Kind, Options, Server, conclavectl, peers, root, run_to_end},
+    process::{Kind, Options, Server, conclavectl, peers, run_to_end},
 };
 
 #[tokio::test]
@@ -15,9 +15,6 @@ async fn conclavectl_matches_etcdctl() -> Result<()> {
     let rows = compare().await?;
     let broken: Vec<_> = rows.iter().flat_map(|row| row.broken()).collect();
     ensure!(broken.is_empty(), "{} unexplained differences:\n{}", broken.len(), broken.join("\n"));
-    let written = std::fs::read_to_string(root().join("docs/conclavectl.md"))?;
-    let hint = "run `cargo run -p conclave-test-tools --bin conclavectl-table`";
-    ensure!(written == document(&rows), "docs/conclavectl.md is out of date: {hint}");
     Ok(())
 }
 

@@ -13,6 +13,7 @@ mod memory;
 mod pauses;
 mod proxies;
 mod recipes;
+mod reference;
 mod resumption;
 mod secrets;
 mod sockets;

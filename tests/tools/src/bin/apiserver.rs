@@ -1,6 +1,4 @@
-//! `make apiserver`: runs a real Kubernetes API server on Conclave and on etcd.
-
-use std::path::PathBuf;
+//! `make apiserver`: benchmarks Conclave and etcd as the store of a real Kubernetes.
 
 use anyhow::Result;
 use clap::Parser;
@@ -8,14 +6,13 @@ use conclave_tests::{
     bench::{
         self,
         apiserver::{Plan, run},
+        results::Output,
     },
     process::Kubernetes,
 };
 
 #[derive(Debug, Parser)]
-#[command(
-    about = "Has twenty workers make, change and delete objects of a Kubernetes that stores in Conclave, then in etcd"
-)]
+#[command(about = "Creates, updates and deletes Kubernetes objects on Conclave, then on etcd")]
 struct Args {
     #[arg(long, default_value_t = 10_000)]
     objects: usize,
@@ -24,19 +21,15 @@ struct Args {
     /// Versions of Kubernetes.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "1.36,1.37")]
     kubernetes: Vec<Kubernetes>,
-    /// Directory for the table and figures.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let Args { objects, workers, kubernetes, out } = Args::parse();
     bench::must_be_measurable()?;
-    let (result, page) = run(&Plan { kubernetes, objects, workers }).await?;
-    println!("{page}");
-    if let Some(folder) = out {
-        bench::write(&result, &page, &folder, "apiserver")?;
-    }
+    let result = run(&Plan { kubernetes, objects, workers }).await?;
+    out.report("apiserver", &result)?;
     Ok(())
 }

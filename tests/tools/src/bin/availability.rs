@@ -1,47 +1,41 @@
-//! `make availability`: measures the client impact of kills, leadership transfers, partitions and slow members.
-
-use std::path::PathBuf;
+//! `make availability`: benchmarks a cluster under faults and overload.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use conclave_tests::bench::{
     self,
-    availability::{Plan, markdown, run},
-    write,
+    availability::{Plan, run},
+    results::Output,
 };
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures the client impact of kills, leadership transfers, partitions and slow members")]
+#[command(about = "Measures client latency while members are killed, partitioned, slow or overloaded")]
 struct Args {
-    /// How often the leader is killed, a follower is killed, and leadership is moved.
+    /// Number of leader kills, of follower kills and of leadership transfers.
     #[arg(long, default_value_t = 50)]
     times: usize,
     /// Seconds per p99 measurement.
     #[arg(long, default_value_t = 20)]
     seconds: u32,
-    /// State size in megabytes when all members are killed together.
+    /// Store size when all members are killed together, in megabytes.
     #[arg(long, default_value_t = 1_024)]
     state_mb: u64,
-    /// Run only this part.
-    #[arg(long, value_parser = ["kills", "ailments", "storms"])]
+    /// Run only this group of scenarios.
+    #[arg(long, value_parser = ["kills", "degraded", "storms"])]
     only: Option<String>,
-    /// Directory for the JSON and the table; by default no files are written.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 fn main() -> Result<()> {
     let Args { times, seconds, state_mb, only, out } = Args::parse();
-    ensure!(times > 0, "--times 0: nothing would happen");
+    ensure!(times > 0, "--times must be at least 1");
     bench::must_be_measurable()?;
     let result = run(&Plan { times, seconds, state_mb, only })?;
-    println!("{}", markdown(&result));
-    if let Some(folder) = out {
-        write(&result, &markdown(&result), &folder, "availability")?;
-    }
+    out.report("availability", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
         let (measured, most) = (row["measured"].as_f64(), row["most"].as_f64());
-        ensure!(measured <= most, "{}: {}: {measured:?}, at most {most:?}", row["event"], row["what"]);
+        ensure!(measured <= most, "{}: {}: {measured:?}, at most {most:?}", row["event"], row["measure"]);
     }
     Ok(())
 }

@@ -1,22 +1,20 @@
-//! `make catchup`: measures client latency while a member catches up from the log or a snapshot.
-
-use std::path::PathBuf;
+//! `make catchup`: benchmarks a follower that catches up from the log or from a snapshot.
 
 use anyhow::{Result, bail, ensure};
 use clap::Parser;
 use conclave_tests::bench::{
     self,
-    catch_up::{Case, Plan, markdown, run},
-    write,
+    catch_up::{Case, Plan, run},
+    results::Output,
 };
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures puts while a member that was away catches up")]
+#[command(about = "Measures put latency while a lagging follower catches up")]
 struct Args {
-    /// Number of entries that the member misses.
+    /// Entries that the follower misses.
     #[arg(long, default_value_t = 1_000_000)]
     entries: u64,
-    /// Snapshot size in megabytes.
+    /// Size of the snapshot, in megabytes.
     #[arg(long, default_value_t = 300)]
     state_mb: u64,
     #[arg(long, default_value_t = 5)]
@@ -24,12 +22,11 @@ struct Args {
     /// `log` or `archive`; both if absent.
     #[arg(long)]
     only: Option<String>,
-    /// Fail if p99 latency exceeds the baseline by this factor.
+    /// Fail if the p99 exceeds this multiple of the baseline.
     #[arg(long, default_value_t = 1.3)]
     most: f64,
-    /// Directory for the JSON and the table; by default no files are written.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 fn main() -> Result<()> {
@@ -43,13 +40,10 @@ fn main() -> Result<()> {
     };
     let (entries, state_mb, rounds) = (args.entries, args.state_mb, args.rounds);
     let result = run(&Plan { entries, state_mb, rounds, cases })?;
-    println!("{}", markdown(&result));
-    if let Some(folder) = args.out {
-        write(&result, &markdown(&result), &folder, "catch-up")?;
-    }
+    args.out.report("catch-up", &result)?;
     for case in result["cases"].as_array().into_iter().flatten() {
         let ratio = case["p99_ratio_median"].as_f64().unwrap_or(f64::INFINITY);
-        ensure!(ratio <= args.most, "{}: p99 is {ratio:.2} times the quiet one", case["case"]);
+        ensure!(ratio <= args.most, "{}: p99 is {ratio:.2} times the baseline", case["case"]);
     }
     Ok(())
 }

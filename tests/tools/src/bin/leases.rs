@@ -1,26 +1,28 @@
-//! `make leases`: measures client latency while many leases expire together.
-
-use std::path::PathBuf;
+//! `make leases`: benchmarks mass lease expiry.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use conclave_tests::bench::{
-    self,
-    leases::{Plan, markdown, run},
+use conclave_tests::{
+    bench::{
+        self,
+        leases::{Plan, run},
+        results::Output,
+    },
+    process::Kind,
 };
 
-/// Limits on the time from first to last expiry, and on p99 latency relative to the baseline.
+/// Limits for the duration of the expiry, and for the p99 of puts relative to the baseline.
 const MOST: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures how soon leases that run out at once are gone, and puts meanwhile")]
+#[command(about = "Measures the duration of a mass lease expiry, and put latency during it")]
 struct Args {
     #[arg(long, default_value_t = 100_000)]
     leases: i64,
-    /// Lease TTL in seconds. Use more than twice the time to grant them all, or some are checkpointed.
+    /// Lease TTL in seconds. Must exceed twice the time needed to grant all leases.
     #[arg(long, default_value_t = 60)]
     ttl: i64,
-    /// Order keys differently from their leases, as with random names. Writes a separate page.
+    /// Shuffle the keys, as random names would. Measures only Conclave.
     #[arg(long)]
     scattered: bool,
     /// Puts a second.
@@ -31,20 +33,20 @@ struct Args {
     /// Rounds against etcd, each of which takes at least three minutes.
     #[arg(long, default_value_t = 1)]
     etcd_rounds: u32,
-    /// Directory for the JSON and the table; by default no files are written.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let Args { leases, ttl, scattered, rate, rounds, etcd_rounds, out } = Args::parse();
     bench::must_be_measurable()?;
-    let result = run(&Plan { leases, ttl, scattered, rate, rounds, etcd_rounds }).await?;
-    println!("{}", markdown(&result));
-    let page = if scattered { "leases-scattered" } else { "leases" };
-    out.iter().try_for_each(|folder| bench::write(&result, &markdown(&result), folder, page))?;
-    let ours = &result["servers"][0];
+    let plan = Plan { leases, ttl, scattered, rate };
+    let ours = run(Kind::Conclave, rounds, &plan).await?;
+    out.report(if scattered { "leases-scattered" } else { "leases" }, &ours)?;
+    if etcd_rounds > 0 && !scattered {
+        out.report("leases-etcd", &run(Kind::Etcd, etcd_rounds, &plan).await?)?;
+    }
     ensure!(MOST.iter().all(|(field, most)| ours[field].as_f64().is_some_and(|is| is <= *most)), "above {MOST:?}");
     Ok(())
 }

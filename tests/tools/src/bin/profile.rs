@@ -1,25 +1,21 @@
-//! `make profile`: where the CPU of a put, a get and an event goes.
-
-use std::path::PathBuf;
+//! `make profile`: breaks down the CPU time of a put, a get and a watch event.
 
 use anyhow::Result;
 use clap::Parser;
-use conclave_tests::bench::{must_be_measurable, profile};
+use conclave_tests::bench::{must_be_measurable, profile, results::Output};
 
 #[derive(Debug, Parser)]
-#[command(about = "Tells by perf where the CPU of a member goes, and draws flame graphs")]
+#[command(about = "Profiles a member with perf and draws flame graphs")]
 struct Args {
     /// Seconds of each load.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
-    /// Directory of performance.md, for tables and charts; by default they are only printed.
-    #[arg(long)]
-    docs: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
     must_be_measurable()?;
-    print!("{}", profile::run(args.seconds, args.docs.as_deref())?);
-    Ok(())
+    args.out.report("profile", &profile::run(args.seconds, args.out.dir().as_deref())?)
 }

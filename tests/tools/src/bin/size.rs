@@ -1,23 +1,20 @@
-//! `make size`: measures a member's resource use as it grows past etcd's size limit.
-
-use std::path::PathBuf;
+//! `make size`: benchmarks one member with a large store.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use conclave_tests::bench::{self, size};
+use conclave_tests::bench::{self, results::Output, size};
 
-/// The memory target of the default caches, and the restart time limit.
+/// Limits for memory with the default caches, and for restart time.
 const MOST: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
 
 #[derive(Debug, Parser)]
-#[command(about = "Grows one member, and measures memory, restart, lists, backups and newcomers at each size")]
+#[command(about = "Measures memory, restart, reads, backup and member addition at each store size")]
 struct Args {
-    /// Sizes in GiB of values; the disk needs three times the last one free.
+    /// Store sizes in GiB, ascending. Needs free disk space of three times the largest.
     #[arg(long, value_delimiter = ',', default_value = "1,10")]
     gib: Vec<u64>,
-    /// Directory for the JSON and the table; by default no files are written.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Output,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -25,8 +22,7 @@ async fn main() -> Result<()> {
     let Args { gib, out } = Args::parse();
     bench::must_be_measurable()?;
     let result = size::run(&gib).await?;
-    println!("{}", size::markdown(&result));
-    out.iter().try_for_each(|folder| bench::write(&result, &size::markdown(&result), folder, "size"))?;
+    out.report("size", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
         ensure!(MOST.iter().all(|(field, most)| row[field].as_f64() <= Some(*most)), "above {MOST:?}: {row}");
     }
