@@ -29,7 +29,7 @@ const HANGS: (u32, Duration) = (10, Duration::from_secs(3));
 const MEMORY: &str = "--data=6000000000";
 
 #[derive(Parser)]
-#[command(about = "Changes the core rooms in thousands of small ways, and says which changes no test notices")]
+#[command(about = "Mutates the core modules and reports the mutations that no test detects")]
 struct Args {
     /// Try one in this many mutations, selected by name; 1 tries all and takes several hours.
     #[arg(long, default_value_t = 20)]
