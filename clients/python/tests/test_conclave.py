@@ -23,7 +23,7 @@ ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
 
 class ConclaveTest(unittest.TestCase):
     def setUp(self) -> None:
-        self.client = self.enterContext(Client(ENDPOINTS, user="root", password="secret"))
+        self.client = self.enterContext(Client(ENDPOINTS, user="root", password="secret", timeout=60))
         self.session = self.enterContext(Session(self.client, ttl=60))
 
     def wait_until(self, condition: Callable[[], object]) -> None:
@@ -42,11 +42,12 @@ class ConclaveTest(unittest.TestCase):
             self.wait_until(lambda: not first.protected)
             with Lock(self.session, "py-lock").acquire(30) as second:
                 self.assertGreater(second.token, first.token)
-        self.assertIsNone(leader(self.client, "py-lock"))
+        # The attempt that timed out may arrive late. The session then releases its key in the background.
+        self.wait_until(lambda: leader(self.client, "py-lock") is None)
 
     def test_registration_is_restored(self) -> None:
         instance = Instance("a:1", weight=3, labels={"version": "2"})
-        with Registration(self.client, "py/web", instance) as registration:
+        with Registration(self.client, "py/web", instance, ttl=60) as registration:
             self.assertEqual(instances(self.client, "py/web"), [instance])
             self.assertEqual(instances(self.client, "py"), [])
             self.session._release(b"py/web/a:1")
@@ -62,7 +63,7 @@ class ConclaveTest(unittest.TestCase):
     def test_errors_name_their_cause(self) -> None:
         self.assertRaisesRegex(ValueError, "HOST:PORT", Client, "localhost")
         self.assertRaisesRegex(ValueError, "ttl", Session, self.client, ttl=0)
-        with Client(ENDPOINTS, user="root", password="wrong") as client:
+        with Client(ENDPOINTS, user="root", password="wrong", timeout=60) as client:
             self.assertRaisesRegex(ConclaveError, "authentication failed", Session, client)
         self.session.close()
         self.assertRaises(LostError, Lock(self.session, "py-closed").acquire)

@@ -64,6 +64,11 @@ async fn go_and_python_packages_pass_their_tests_after_the_leader_is_killed() ->
     urls.rotate_left(leader);
     let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
     ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
+    // A linearizable read makes each member apply `auth enable`, which the tests of wrong passwords depend on.
+    for url in &urls {
+        let options = Options::new([url]).user("root", "secret");
+        eventually("a read as root", async || Ok(options.clone().connect().await?.get("k").await?)).await?;
+    }
     cluster.kill(leader)?;
     for mut tests in [python(packages.path(), "tests/test_conclave.py"), Command::new(packages.path().join("go-tests"))]
     {
