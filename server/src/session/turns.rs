@@ -1,7 +1,7 @@
 //! Tracks the waiters of one queue and decides their outcomes. Pure: callers pass in the queue's key changes in order.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -53,12 +53,21 @@ pub struct Turns<W> {
     /// Keys that were released but not yet deleted.
     released: BTreeMap<Bytes, Revision>,
     waiting: BTreeMap<Seat, Waiter<W>>,
+    /// Try-locks that may still lack an outcome. Listed separately, so that finding them does not scan the queue.
+    try_locks: BTreeSet<Seat>,
     seats: u64,
 }
 
 impl<W> Default for Turns<W> {
     fn default() -> Self {
-        Self { line: Line::default(), seen: None, released: BTreeMap::new(), waiting: BTreeMap::new(), seats: 0 }
+        Self {
+            line: Line::default(),
+            seen: None,
+            released: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            try_locks: BTreeSet::new(),
+            seats: 0,
+        }
     }
 }
 
@@ -157,6 +166,9 @@ impl<W> Turns<W> {
         let waiter = Waiter { key, patience, who };
         let gone = self.is_gone(seat, &waiter);
         self.waiting.insert(seat, waiter);
+        if patience == Patience::None {
+            self.try_locks.insert(seat);
+        }
         let mut told = if gone { self.tell(vec![seat], Turn::Never) } else { Vec::new() };
         self.let_in(&mut told);
         (seat, told)
@@ -165,6 +177,7 @@ impl<W> Turns<W> {
     /// Removes a waiter, if it is still waiting.
     pub fn give_up(&mut self, seat: Seat) {
         self.waiting.remove(&seat);
+        self.try_locks.remove(&seat);
     }
 
     /// Removes and returns all waiters, for when the queue can no longer be watched.
@@ -200,21 +213,17 @@ impl<W> Turns<W> {
         for rule in self.rules() {
             let first = Seat { rule, created: Revision(i64::MIN), number: 0 };
             let mut from = first;
-            while let Some((&seat, waiter)) = self.waiting.range(from..).next()
+            while let Some((&seat, _)) = self.waiting.range(from..).next()
                 && seat.rule == rule
                 && seat.created <= seen
+                && self.line.admits(seat.created, rule)
             {
-                let turn = if self.line.admits(seat.created, rule) {
-                    Turn::Now
-                } else if waiter.patience == Patience::None {
-                    Turn::NotYet
-                } else {
-                    break;
-                };
-                told.extend(self.tell(vec![seat], turn));
+                told.extend(self.tell(vec![seat], Turn::Now));
                 from = seat;
             }
         }
+        let blocked = self.try_locks.extract_if(.., |seat| seat.created <= seen).collect();
+        told.extend(self.tell(blocked, Turn::NotYet));
     }
 }
 
@@ -231,6 +240,19 @@ mod tests {
     fn line(turns: &mut Turns<char>, places: std::ops::Range<i64>) {
         let seen = Revision(places.end);
         assert_eq!(turns.read(places.map(place), seen), []);
+    }
+
+    #[test]
+    fn a_try_lock_behind_a_blocked_waiter_fails_at_once() {
+        for rule in [ONE, Rule::Holders(2), Rule::Shared] {
+            let mut turns = Turns::default();
+            line(&mut turns, 1..5);
+            assert_eq!(turns.wait(place(3), rule, Patience::WhileThere, 'a').1, []);
+            assert_eq!(turns.wait(place(4), rule, Patience::None, 'b').1, [('b', Turn::NotYet)]);
+            assert_eq!(turns.wait(place(9), rule, Patience::None, 'c').1, [], "its key has not been seen");
+            assert_eq!(turns.put(place(9).0, Revision(9), Revision(9)), [('c', Turn::NotYet)]);
+            assert_eq!(turns.waiters(), 1);
+        }
     }
 
     #[test]
