@@ -71,6 +71,7 @@ pub struct Restored {
     pub member: MemberId,
     pub members: Vec<Member>,
     pub origin: Origin,
+    /// Describes the file, except that the numbers of keys and leases include the increments.
     pub held: Held,
 }
 
@@ -121,6 +122,10 @@ impl Restore {
         let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
         self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
         let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");
+        if self.increments.is_some() {
+            let view = &state.read_view().view;
+            (source.held.keys, source.held.leases) = (crate::mvcc::count_all(view), crate::lease::count(view));
+        }
         let (origin, first) = self.cluster(&source.held, &point)?;
         state.refound(&Founding { members: first.all.clone(), bump: self.bump });
         drop(state);

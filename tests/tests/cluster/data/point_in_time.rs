@@ -70,11 +70,13 @@ async fn write(client: &Client, count: usize) -> Result<()> {
 /// Checks that the restored state equals the cluster's at `revision`. Returns its numbers of leases and roles.
 async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64) -> Result<(usize, usize)> {
     let _ = fs::remove_dir_all(folder.join("data"));
-    done(folder, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
+    let summary =
+        done(folder, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
     let (_server, mut client) = serve(Kind::Conclave, &folder.join("data")).await?;
     let found = everything(&client, 0).await?;
     ensure!(found == (revision, everything(cluster, revision).await?.1), "{point}: {} is not {revision}", found.0);
     let leases = client.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases.len();
+    ensure!(summary.contains(&format!("({} keys, {leases} leases", found.1.len())), "{point}: {summary}");
     Ok((leases, client.auth.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles.len()))
 }
 
