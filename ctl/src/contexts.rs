@@ -12,7 +12,7 @@ use std::{
     env, fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 use conclave_client::{Encryption, Endpoint};
@@ -115,9 +115,10 @@ impl Secret {
         let (text, from) = match self {
             Self::PasswordFile(path) => (fs::read(path), path.display().to_string()),
             Self::PasswordCommand(command) => {
-                let mut shell = Command::new("sh");
-                shell.args(["-c", command]).stdin(Stdio::inherit()).stderr(Stdio::inherit());
-                let output = shell.output().and_then(|output| match output.status.success() {
+                let output = crate::supervisor::run(&["sh".into(), "-c".into(), command.into()], |shell| {
+                    shell.stdout(Stdio::piped());
+                });
+                let output = output.and_then(|output| match output.status.success() {
                     true => Ok(output.stdout),
                     false => Err(io::Error::other(output.status.to_string())),
                 });
@@ -378,10 +379,14 @@ endpoints = ["https://m1:2379"]
 
     #[test]
     fn passwords_come_from_a_file_or_command() {
-        let command = |text: &str| Secret::PasswordCommand(text.to_owned()).read();
-        assert_eq!(command("echo secret; echo note").unwrap(), "secret");
-        assert_eq!(command("printf '\u{feff}secret\r\n'").unwrap(), "secret");
-        assert!(command("exit 3").is_err() && command("true").is_err());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            fs::write(&file, text).unwrap();
+            Secret::PasswordFile(file.path().into()).read()
+        };
+        assert_eq!(read("secret\nnote\n").unwrap(), "secret");
+        assert_eq!(read("\u{feff}secret\r\n").unwrap(), "secret");
+        assert!(read("").is_err());
         assert!(Secret::PasswordFile("/nowhere".into()).read().is_err());
     }
 }

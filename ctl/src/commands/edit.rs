@@ -4,7 +4,6 @@ use std::{
     fs,
     io::{self, Write},
     path::Path,
-    process::Command,
 };
 
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 use tempfile::NamedTempFile;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Session, ask, bytes};
 use crate::{
@@ -163,7 +163,9 @@ fn open(path: &Path) -> Result<(), Failure> {
     let said = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = said("VISUAL").or_else(|| said("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     // The variable may hold arguments, as in `code --wait`.
-    let ended = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(path).status();
+    let words = ["sh".into(), "-c".into(), format!("{editor} \"$1\"").into(), "sh".into(), path.into()];
+    // Some editors use Ctrl-C as a command. If it ended this process, the watchdog would stop the editor.
+    let ended = signal(SignalKind::interrupt()).and_then(|_ignored| Ok(crate::supervisor::run(&words, |_| {})?.status));
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::new(code::ERROR, format!("the editor ended with {status}: nothing was written"))

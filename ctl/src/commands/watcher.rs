@@ -266,20 +266,23 @@ fn reason(response: &pb::WatchResponse) -> String {
 
 /// Runs the command of a watch for one event, to its end.
 async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> Result<(), Failure> {
-    let [program, args @ ..] = command else { return Ok(()) };
+    if command.is_empty() {
+        return Ok(());
+    }
     let kv = event.kv.clone().unwrap_or_default();
     let kind = if event.r#type == mvccpb::event::EventType::Delete as i32 { "DELETE" } else { "PUT" };
-    let mut run = Command::new(program);
-    // Standard input may carry interactive commands, which the child must not consume.
-    run.args(args)
-        .stdin(Stdio::null())
-        .env("ETCD_WATCH_REVISION", revision.to_string())
-        .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
-        .env("ETCD_WATCH_KEY", quote(&kv.key))
-        .env("ETCD_WATCH_VALUE", quote(&kv.value));
+    let prepare = move |run: &mut Command| {
+        // Standard input may carry interactive commands, which the child must not consume.
+        run.stdin(Stdio::null())
+            .env("ETCD_WATCH_REVISION", revision.to_string())
+            .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
+            .env("ETCD_WATCH_KEY", quote(&kv.key))
+            .env("ETCD_WATCH_VALUE", quote(&kv.value));
+    };
+    let words = command.to_vec();
+    let run = move || crate::supervisor::run(&words, prepare).map(|output| output.status);
     // Use a blocking thread, so that the connection is still driven.
-    let ended =
-        tokio::task::spawn_blocking(move || run.status()).await.expect("the task neither panics nor is aborted");
+    let ended = tokio::task::spawn_blocking(run).await.expect("the task neither panics nor is aborted");
     let why = match ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => match status.code() {

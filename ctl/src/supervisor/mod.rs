@@ -8,6 +8,8 @@
 //! descendants. If `conclavectl` dies, the watchdog kills the tree. If the watchdog dies, `conclavectl` does.
 //!
 //! The program stays in the process group of `conclavectl`, so it can read from the terminal.
+//!
+//! [`Tree`] runs a program under a lock. [`run`] runs every other program, and lets it leave daemons behind.
 
 mod processes;
 mod signals;
@@ -19,12 +21,9 @@ use std::{
     io,
     os::{
         fd::AsRawFd,
-        unix::{
-            fs::FileExt,
-            process::{CommandExt, ExitStatusExt},
-        },
+        unix::process::{CommandExt, ExitStatusExt},
     },
-    process::{Child, Command, ExitStatus},
+    process::{Child, Command, ExitStatus, Output},
     time::Duration,
 };
 
@@ -38,6 +37,36 @@ use watchdog::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Runs a program that holds no lock, and blocks until it exits. `prepare` sets its environment, input and output.
+///
+/// If this process ends first, the program and its descendants get SIGTERM and then SIGKILL. Processes that remain after
+/// the program has exited, such as a key agent or a restarted service, keep running.
+pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Output> {
+    let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, prepare)?;
+    let output = watchdog.wait_with_output()?;
+    Ok(Output { status: exit_status(output.status, &report)?, ..output })
+}
+
+/// Returns the watchdog and the file to which it writes its [`Report`].
+fn spawn_watchdog(mode: &str, words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<(Child, File)> {
+    let report = File::from(memfd_create("report", MemfdFlags::CLOEXEC)?);
+    // This path still works after an upgrade has replaced the file.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
+    command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
+    prepare(&mut command);
+    Ok((command.spawn()?, report))
+}
+
+/// Returns the program's exit status, or the watchdog's if the watchdog failed.
+fn exit_status(watchdog: ExitStatus, report: &File) -> io::Result<ExitStatus> {
+    match Report::read(report) {
+        Some(Report::Exited(status)) if watchdog.success() => Ok(ExitStatus::from_raw(status)),
+        Some(Report::NotStarted(errno)) => Err(io::Error::from_raw_os_error(errno)),
+        _ => Ok(watchdog),
+    }
+}
+
 /// A running program and all its descendants.
 pub(crate) struct Tree {
     watchdog: Child,
@@ -50,29 +79,18 @@ impl Tree {
     pub(crate) fn spawn(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Self> {
         set_child_subreaper(Some(getpid()))?;
         let child_exited = unix::signal(SignalKind::child())?;
-        let report = File::from(memfd_create("report", MemfdFlags::CLOEXEC)?);
-        // This path still works after an upgrade has replaced the file.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("conclave-watchdog").arg(watchdog::FLAG);
-        command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
-        prepare(&mut command);
-        Ok(Self { watchdog: command.spawn()?, report, child_exited })
-    }
-
-    fn report(&self) -> Option<Report> {
-        let mut bytes = [0; Report::BYTES];
-        self.report.read_exact_at(&mut bytes, 0).ok()?;
-        Report::decode(bytes)
+        let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, prepare)?;
+        Ok(Self { watchdog, report, child_exited })
     }
 
     /// Whether the program has been started, so that a signal reaches it.
     pub(crate) fn has_started(&self) -> bool {
-        self.report().is_some()
+        Report::read(&self.report).is_some()
     }
 
     /// Whether the program itself has exited. Its descendants may still run.
     pub(crate) fn program_has_exited(&self) -> bool {
-        matches!(self.report(), Some(Report::Exited(_)))
+        matches!(Report::read(&self.report), Some(Report::Exited(_)))
     }
 
     /// Waits until the tree is empty and returns the program's exit status. Cancel safe.
@@ -86,11 +104,7 @@ impl Tree {
         if !watchdog.success() {
             processes::kill_all().await;
         }
-        match self.report() {
-            Some(Report::Exited(status)) if watchdog.success() => Ok(ExitStatus::from_raw(status)),
-            Some(Report::NotStarted(errno)) => Err(io::Error::from_raw_os_error(errno)),
-            _ => Ok(watchdog),
-        }
+        exit_status(watchdog, &self.report)
     }
 
     /// Sends a signal to every process of the tree.

@@ -1,6 +1,6 @@
 //! The process between `conclavectl` and its program.
 
-use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command};
+use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
 use rustix::{
     io::Errno,
@@ -11,8 +11,14 @@ use tokio::signal::unix::{self, SignalKind};
 use super::{Stop, processes};
 use crate::failure::{Failure, code};
 
-/// The first argument of a watchdog. The parent's ID, the parent's descriptor of the report file and the command line follow.
+/// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the command line follow.
 pub(crate) const FLAG: &str = "--internal-watchdog";
+/// The mode in which the watchdog exits with its last descendant.
+pub(super) const WAIT_FOR_TREE: &str = "tree";
+/// The mode in which it exits with the program.
+pub(super) const WAIT_FOR_PROGRAM: &str = "program";
+/// The time between SIGTERM and SIGKILL when the parent has died and no lock is about to expire.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The state of the program. An exit code could not distinguish its failure from the watchdog's.
 #[derive(Clone, Copy)]
@@ -25,8 +31,6 @@ pub(super) enum Report {
 }
 
 impl Report {
-    pub(super) const BYTES: usize = 5;
-
     fn write(self, file: &File) -> io::Result<()> {
         let (tag, number) = match self {
             Self::Running => (0, 0),
@@ -36,7 +40,10 @@ impl Report {
         file.write_all_at(&[&[tag][..], &number.to_ne_bytes()].concat(), 0)
     }
 
-    pub(super) fn decode([tag, number @ ..]: [u8; Self::BYTES]) -> Option<Self> {
+    pub(super) fn read(file: &File) -> Option<Self> {
+        let mut bytes = [0; 5];
+        file.read_exact_at(&mut bytes, 0).ok()?;
+        let [tag, number @ ..] = bytes;
         let number = i32::from_ne_bytes(number);
         [Self::Running, Self::NotStarted(number), Self::Exited(number)].get(usize::from(tag)).copied()
     }
@@ -49,7 +56,7 @@ pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
 }
 
 async fn watch(args: &[OsString]) -> io::Result<()> {
-    let [parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
+    let [mode, parent, report, program, args @ ..] = args else { return Err(Errno::INVAL.into()) };
     let parent_id = parent.to_string_lossy().parse::<i32>().map_err(io::Error::other)?;
     let parent_lives = || Pid::as_raw(getppid()) == parent_id;
     let mut woken = unix::signal(SignalKind::child())?;
@@ -75,10 +82,19 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             }
         });
         state.write(&report)?;
-        if !remain {
+        if !remain || (mode == WAIT_FOR_PROGRAM && matches!(state, Report::Exited(_))) {
             return Ok(());
         }
         woken.recv().await;
+    }
+    if mode == WAIT_FOR_PROGRAM {
+        processes::signal_descendants(getpid(), Signal::TERM);
+        let all_exited = async {
+            while processes::reap(|_, _| {}) {
+                woken.recv().await;
+            }
+        };
+        let _ = tokio::time::timeout(GRACE_PERIOD, all_exited).await;
     }
     processes::kill_all().await;
     Ok(())
