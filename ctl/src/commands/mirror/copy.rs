@@ -3,14 +3,17 @@
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
-use conclave_client::{Client, Error, Keys};
+use conclave_client::{Backoff, Client, Error, Keys};
 use conclave_proto::{
     etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
     mvccpb::{Event, event::EventType},
 };
 use conclave_server::state;
 
-use super::destination::{Changes, Destination};
+use super::{
+    back_off,
+    destination::{Changes, Destination},
+};
 use crate::{
     client::{self, Fault, Repeat},
     commands::ask,
@@ -48,6 +51,11 @@ impl Mirror {
         Ok((here, self.destination.client.range(count(&self.renamed)).await?.count > 0))
     }
 
+    /// `make-mirror` repeats the step that failed. `mirror` starts again from its checkpoint, which it validates first.
+    fn retries_in_place(&self, error: &Error) -> bool {
+        error.is_transient() && !self.destination.is_claimed()
+    }
+
     fn there(&self, key: &[u8]) -> Bytes {
         [&self.renamed[..], &key[self.prefix.len()..]].concat().into()
     }
@@ -57,8 +65,15 @@ impl Mirror {
         let mut here = RangeRequest { revision, ..below(&self.prefix) };
         let (mut there, mut progress) = (below(&self.renamed), Progress::new());
         self.destination.write(Changes::new(), revision).await?;
+        let mut backoff = Backoff::default();
         loop {
-            let page = self.source.range(here.clone()).await?;
+            let page = match self.source.range(here.clone()).await {
+                Err(error) if self.retries_in_place(&error) => {
+                    back_off(&mut backoff, &error).await;
+                    continue;
+                }
+                page => page?,
+            };
             progress.say(|| format!("{} keys to go", page.count));
             if here.revision == 0 {
                 here.revision = page.header.unwrap_or_default().revision;
@@ -107,14 +122,14 @@ impl Mirror {
         if self.destination.is_claimed() {
             watcher = watcher.fail_on_disconnect();
         }
+        let mut backoff = Backoff::default();
         let mut reports = tokio::time::interval_at(tokio::time::Instant::now() + REPORT, REPORT);
         loop {
             tokio::select! {
                 changes = watcher.next() => {
                     let mut changes = match changes {
-                        // The watcher resumes where it stopped. `mirror` checks its checkpoint first, in its own loop.
-                        Err(error) if error.is_transient() && !self.destination.is_claimed() => {
-                            crate::print::warn(format_args!("{error}; reconnecting"));
+                        Err(error) if self.retries_in_place(&error) => {
+                            back_off(&mut backoff, &error).await;
                             continue;
                         }
                         changes => changes?,
@@ -123,7 +138,10 @@ impl Mirror {
                     while changes.events.len() < PAGE as usize
                         && let Ok(more) = tokio::time::timeout(Duration::ZERO, watcher.next()).await
                     {
-                        let more = more?;
+                        let more = match more {
+                            Err(error) if self.retries_in_place(&error) => break,
+                            more => more?,
+                        };
                         changes.events.extend(more.events);
                         changes.revision = more.revision;
                     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_client::{Client, Error, Keys};
+use conclave_client::{Backoff, Client, Error, Keys};
 use conclave_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
     compare::{CompareTarget, TargetUnion},
@@ -130,9 +130,11 @@ impl Destination {
     }
 
     async fn commit(&mut self, success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
-        let mut attempts = 1..ATTEMPTS;
+        let (mut attempts, mut backoff) = (1..ATTEMPTS, Backoff::default());
         loop {
             match self.attempt(success.clone(), revision).await {
+                // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
+                Err(error) if error.is_transient() && !self.is_claimed() => super::back_off(&mut backoff, &error).await,
                 Err(Error::Unknown(why)) if attempts.next().is_some() => {
                     eprintln!("Warning: retrying a write with an unknown outcome: {why}");
                 }

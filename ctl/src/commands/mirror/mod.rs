@@ -9,29 +9,26 @@
 mod copy;
 mod destination;
 
-use std::{
-    convert::Infallible,
-    time::{Duration, Instant},
-};
+use std::convert::Infallible;
 
 use bytes::Bytes;
-use conclave_client::Error;
+use conclave_client::{Backoff, Error};
 
 use super::{Session, bytes, session::Stop};
 use crate::{
     cli::{self, Globals},
     client::{Client, Config, Fault},
     failure::{Failure, code},
-    print::{emit, quote},
+    print::{emit, quote, warn},
 };
 use copy::{Leases, Mirror};
 use destination::{Checkpoint, Destination};
 
-/// Maximum consecutive attempts without progress: about ten minutes, including timeouts.
-const ATTEMPTS: u32 = 100;
-const PAUSE: Duration = Duration::from_secs(1);
-/// A connection that lasted this long does not count as a failed attempt, even if there was nothing to copy.
-const HEALTHY: Duration = Duration::from_secs(50);
+/// Reports a transient error and waits before the next attempt.
+async fn back_off(backoff: &mut Backoff, error: &Error) {
+    warn(format_args!("{error}; reconnecting"));
+    backoff.wait().await;
+}
 
 async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(Mirror, Leases), Failure> {
     let [destination] = &ends.args[..] else {
@@ -122,9 +119,8 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
 }
 
 async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
-    let (mut failed, mut is_compacted, mut reached) = (0, false, 0);
+    let (mut backoff, mut is_compacted, mut reached) = (Backoff::default(), false, 0);
     loop {
-        let (before, started) = (mirror.destination.copied, Instant::now());
         reached = mirror.destination.revision().max(reached);
         let Err(error) = match mirror.look().await {
             // The destination may now hold the only copy of the later writes, so the user decides.
@@ -137,18 +133,15 @@ async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
             Ok(_) => resume(mirror, &mut is_compacted).await,
             Err(error) => Err(error),
         };
-        let was_idle = matches!(error, Error::Unreachable { .. }) && started.elapsed() > HEALTHY;
-        failed = if mirror.destination.copied > before || was_idle { 1 } else { failed + 1 };
         match error {
-            _ if failed == ATTEMPTS => return Err(failure(error)),
             Error::Compacted => {
                 eprintln!("Warning: the source has compacted the checkpoint's revision; comparing all keys");
                 is_compacted = true;
+                backoff.wait().await;
             }
-            Error::Unreachable { .. } | Error::Deadline | Error::Unknown(_) => eprintln!("Warning: retrying: {error}"),
+            _ if error.is_transient() => back_off(&mut backoff, &error).await,
             _ => return Err(failure(error)),
         }
-        tokio::time::sleep(PAUSE).await;
     }
 }
 
