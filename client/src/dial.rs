@@ -66,7 +66,7 @@ impl TransportOptions {
     ///
     /// # Errors
     /// Fails if the address is invalid, or TLS is required but not configured.
-    pub fn lazily(&self, target: &Endpoint) -> Result<Channel, String> {
+    pub fn dial_lazy(&self, target: &Endpoint) -> Result<Channel, String> {
         let (endpoint, connector) = self.plan(target)?;
         Ok(endpoint.connect_timeout(self.dial_timeout).connect_with_connector_lazy(connector))
     }

@@ -69,7 +69,7 @@ pub enum Error {
     /// A transaction or saga cannot finish. It stays in the log, and each recovery retries it.
     #[error("{id} is blocked: {why}")]
     Blocked { id: String, why: String },
-    /// After [`time_out`](crate::commit::time_out) in a partition, or if a participant lost its data. It stays in the log.
+    /// After [`resolve_in_doubt`](crate::commit::resolve_in_doubt) in a partition, or if a participant lost its data. It stays in the log.
     #[error("{id} has a different outcome at {participant} than in the log; repair the data manually")]
     Split { id: String, participant: String },
 }

@@ -122,7 +122,8 @@ pub use renamed::*;
 pub use scheduler::{Run, Schedule, Scheduler};
 pub use sequence::Sequence;
 pub use service::{
-    BadRecord, Channel, ChannelOptions, Check, Discovery, Found, Record, Registration, Rejected, Repeatable,
+    BadRecord, Channel, ChannelOptions, Check, DiscoveredInstance, Discovery, Record, Registration, RejectedRecord,
+    Repeatable,
 };
 pub use session::{Heartbeat, Session, SessionOptions, State};
 pub use stm::{Isolation, Stm};

@@ -11,6 +11,10 @@ pub type News = ChangeListener;
 pub type Links = TransportOptions;
 #[deprecated(note = "renamed to `Heartbeat`")]
 pub type Pulse = Heartbeat;
+#[deprecated(note = "renamed to `DiscoveredInstance`")]
+pub type Found = crate::DiscoveredInstance;
+#[deprecated(note = "renamed to `RejectedRecord`")]
+pub type Rejected = crate::RejectedRecord;
 #[doc(hidden)]
 pub use crate::Address as Place;
 
@@ -42,6 +46,22 @@ impl Options {
     #[must_use]
     pub fn links(self, links: TransportOptions) -> Self {
         self.transport(links)
+    }
+}
+
+impl TransportOptions {
+    /// # Errors
+    /// As [`TransportOptions::dial_lazy`].
+    #[deprecated(note = "renamed to `dial_lazy`")]
+    pub fn lazily(&self, target: &crate::Endpoint) -> Result<tonic::transport::Channel, String> {
+        self.dial_lazy(target)
+    }
+}
+
+impl Heartbeat {
+    #[deprecated(note = "renamed to `acknowledge`")]
+    pub fn answered(&mut self, number: u64, safe_ms: u64) {
+        self.acknowledge(number, safe_ms);
     }
 }
 
@@ -80,13 +100,20 @@ mod tests {
     #[test]
     fn former_names_still_work() {
         assert_eq!(
-            TypeId::of::<(News, Pulse, Place, Setback, Story)>(),
-            TypeId::of::<(ChangeListener, Heartbeat, Address, StepError, SagaRecord)>()
+            TypeId::of::<(News, Pulse, Place, Setback, Story, Found, Rejected)>(),
+            TypeId::of::<(ChangeListener, Heartbeat, Address, StepError, SagaRecord, DiscoveredInstance, RejectedRecord)>(
+            )
         );
         let links = Links { dial_timeout: Duration::from_secs(7), ..Links::default() };
         assert_eq!(Options::new(["a:1"]).links(links).links.dial_timeout.as_secs(), 7);
         assert!(Error::Deadline.is_passing() && !Error::Held.is_passing());
+        let mut pulse = Pulse::default();
+        pulse.open(0);
+        pulse.answered(0, 600);
+        assert_eq!(pulse.safe_until_ms(), 600);
         let _ = (
+            time_out,
+            Links::lazily,
             Cache::news,
             Cache::reach,
             Discovery::news,

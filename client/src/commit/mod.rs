@@ -21,7 +21,7 @@ mod sqlite;
 mod two_phase;
 
 pub use journal::{Recovered, Unfinished};
-pub use participant::{Participant, Stage, time_out};
+pub use participant::{Participant, Stage, resolve_in_doubt};
 pub use saga::{Context, Saga, SagaOptions, SagaRecord, Step, StepError};
 #[cfg(feature = "sqlite")]
 pub use sqlite::Sqlite;
@@ -29,6 +29,8 @@ pub use two_phase::{Transaction, TwoPhase, TwoPhaseOptions};
 
 #[doc(hidden)]
 pub use StepError as Setback;
+#[doc(hidden)]
+pub use resolve_in_doubt as time_out;
 #[deprecated(note = "renamed to `SagaRecord`")]
 pub type Story = SagaRecord;
 

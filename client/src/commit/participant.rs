@@ -60,7 +60,7 @@ pub trait Participant: Send + Sync {
 ///
 /// # Errors
 /// Fails if a participant fails. Retry without that participant.
-pub async fn time_out(id: &str, reachable: &[&dyn Participant]) -> Result<Stage, String> {
+pub async fn resolve_in_doubt(id: &str, reachable: &[&dyn Participant]) -> Result<Stage, String> {
     let mut stages = Vec::new();
     for participant in reachable {
         stages.push(participant.advance(id, Stage::Begun).await?);

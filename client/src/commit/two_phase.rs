@@ -20,7 +20,7 @@ const RECIPE: &str = "two-phase";
 pub struct TwoPhaseOptions {
     /// Timeout for each participant response. Defaults to 10 s.
     pub patience: Duration,
-    /// Adds a precommit round, which lets participants use [`time_out`](super::time_out).
+    /// Adds a precommit round, which lets participants use [`resolve_in_doubt`](super::resolve_in_doubt).
     pub three_phases: bool,
 }
 

@@ -222,12 +222,12 @@ impl Shared {
             let known = former.remove(&one.id).filter(|(address, _)| *address == one.record.address);
             let link = known.unwrap_or_else(|| {
                 let address = one.record.address.clone();
-                let link = Endpoint::parse(&address).and_then(|endpoint| self.links.lazily(&endpoint));
+                let link = Endpoint::parse(&address).and_then(|endpoint| self.links.dial_lazy(&endpoint));
                 (address, link)
             });
             state.links.insert(one.id.clone(), link);
         }
-        state.discovered = found.iter().map(super::Found::instance).collect();
+        state.discovered = found.iter().map(super::DiscoveredInstance::instance).collect();
         state.update(Instant::now());
     }
 

@@ -52,19 +52,19 @@ fn own_lease(definition: &KeyValue) -> Option<i64> {
 impl Client {
     /// Registers an instance that the cluster probes. The registration outlives this process.
     ///
-    /// The record is published when a check passes, withdrawn when checks have failed for `patience`, and published again when one passes.
+    /// The record is published when a check passes, withdrawn when checks have failed for `withdraw_after`, and published again when one passes.
     /// Waits for the first publication and returns the ID for [`unregister_checked`](Self::unregister_checked).
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if no check passed within `patience`, in which case the registration is undone; the errors of any call.
+    /// [`Error::SessionLost`] if no check passed within `withdraw_after`, in which case the registration is undone; the errors of any call.
     pub async fn register_checked(
         &self,
         service: &str,
         record: &Record,
         check: &Check,
-        patience: Duration,
+        withdraw_after: Duration,
     ) -> Result<i64, Error> {
-        self.register_checked_with(service, record, check, patience, None).await
+        self.register_checked_with(service, record, check, withdraw_after, None).await
     }
 
     /// Like [`register_checked`](Self::register_checked), and removes the registration once checks have failed for `remove_after`.
@@ -76,15 +76,15 @@ impl Client {
         service: &str,
         record: &Record,
         check: &Check,
-        patience: Duration,
+        withdraw_after: Duration,
         remove_after: Option<Duration>,
     ) -> Result<i64, Error> {
         let definition = encode(&Definition {
             check,
-            every_ms: (millis(patience) / 4).clamp(500, 10_000),
-            timeout_ms: (millis(patience) / 4).clamp(500, 5_000),
+            every_ms: (millis(withdraw_after) / 4).clamp(500, 10_000),
+            timeout_ms: (millis(withdraw_after) / 4).clamp(500, 5_000),
             record: serde_json::from_slice(&record.encode()).expect("a record is JSON"),
-            withdraw_after_ms: millis(patience),
+            withdraw_after_ms: millis(withdraw_after),
             remove_after_ms: remove_after.map(millis),
         });
         let key = format!("{service}/{}", record.address);
@@ -99,7 +99,7 @@ impl Client {
             let define = Put::new(check_key.clone(), definition).lease(lease);
             let defined = self.transaction().then(define).commit().await?.revision;
             let began = Instant::now();
-            while began.elapsed() < patience.max(MIN_FIRST_WAIT) {
+            while began.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
                 sleep(POLL_INTERVAL).await;
                 if self.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
                     return Ok(lease);

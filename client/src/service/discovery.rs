@@ -16,7 +16,7 @@ pub struct Discovery {
 
 /// A discovered instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DiscoveredInstance {
     /// The part of the key after the service name; usually the address.
     pub id: String,
     pub record: Record,
@@ -25,7 +25,7 @@ pub struct Found {
 /// A key under the service that is not a valid instance.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("instance {id} is ignored: {why}")]
-pub struct Rejected {
+pub struct RejectedRecord {
     pub id: String,
     pub why: BadRecord,
 }
@@ -43,15 +43,15 @@ impl Discovery {
 
     /// Returns all instances, including unhealthy and draining ones, in ID order, and any invalid records.
     #[must_use]
-    pub fn instances(&self) -> (Vec<Found>, Vec<Rejected>) {
+    pub fn instances(&self) -> (Vec<DiscoveredInstance>, Vec<RejectedRecord>) {
         let (mut found, mut rejected) = (Vec::new(), Vec::new());
         for kv in self.cache.list().kvs {
             let id = String::from_utf8_lossy(&kv.key[self.prefix..]).into_owned();
             match Record::decode(&kv.value) {
                 // A slash that is not part of the address marks the key of a nested service.
                 record if id.contains('/') && !record.as_ref().is_ok_and(|record| record.address == id) => {}
-                Ok(record) => found.push(Found { id, record }),
-                Err(why) => rejected.push(Rejected { id, why }),
+                Ok(record) => found.push(DiscoveredInstance { id, record }),
+                Err(why) => rejected.push(RejectedRecord { id, why }),
             }
         }
         (found, rejected)
@@ -72,7 +72,7 @@ impl Discovery {
     }
 }
 
-impl Found {
+impl DiscoveredInstance {
     /// Converts to a balancer instance.
     #[must_use]
     pub fn instance(&self) -> Instance {

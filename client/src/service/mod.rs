@@ -27,6 +27,6 @@ mod registration;
 
 pub use channel::{Channel, ChannelOptions, Repeatable};
 pub use checked::Check;
-pub use discovery::{Discovery, Found, Rejected};
+pub use discovery::{DiscoveredInstance, Discovery, RejectedRecord};
 pub use record::{BadRecord, Record};
 pub use registration::Registration;

@@ -103,7 +103,7 @@ impl Keeper {
             return Ok(None);
         }
         self.session = first.session;
-        self.life.pulse(|pulse, _| pulse.answered(0, first.safe_ms));
+        self.life.pulse(|pulse, _| pulse.acknowledge(0, first.safe_ms));
         self.life.news.send_replace(());
         Ok(Some(stream))
     }
@@ -141,7 +141,7 @@ impl Keeper {
                 answer = stream.answer() => match answer {
                     Ok(Some(answer)) if answer.ended => return End::Lost,
                     Ok(Some(answer)) => {
-                        self.life.pulse(|pulse, _| pulse.answered(answer.beat, answer.safe_ms));
+                        self.life.pulse(|pulse, _| pulse.acknowledge(answer.beat, answer.safe_ms));
                         self.life.news.send_replace(());
                     }
                     Ok(None) => return End::Broken,

@@ -53,7 +53,7 @@ impl Heartbeat {
     }
 
     /// Records a response that grants `safe_ms`. Responses to unknown heartbeats grant nothing.
-    pub fn answered(&mut self, number: u64, safe_ms: u64) {
+    pub fn acknowledge(&mut self, number: u64, safe_ms: u64) {
         while let Some((sent, at_ms)) = self.sent.pop_front() {
             if sent == number {
                 self.safe_until_ms = self.safe_until_ms.max(at_ms + safe_ms);
@@ -104,21 +104,21 @@ mod tests {
         let mut pulse = Heartbeat::default();
         assert_eq!(pulse.state(0), State::InJeopardy, "nothing was promised yet");
         pulse.open(1_000);
-        pulse.answered(0, 600);
+        pulse.acknowledge(0, 600);
         assert_eq!((pulse.state(1_599), pulse.state(1_600)), (State::Alive, State::InJeopardy));
         let (first, second) = (pulse.beat(1_200), pulse.beat(1_400));
-        pulse.answered(second, 600);
+        pulse.acknowledge(second, 600);
         assert_eq!(pulse.safe_until_ms(), 2_000);
-        pulse.answered(first, 9_000);
+        pulse.acknowledge(first, 9_000);
         assert_eq!(pulse.safe_until_ms(), 2_000, "it was overtaken, and is forgotten");
-        pulse.answered(99, 9_000);
+        pulse.acknowledge(99, 9_000);
         assert_eq!((pulse.safe_until_ms(), pulse.silent_ms(1_900)), (2_000, 500));
         // A late response, whose safe period has already ended.
         let late = pulse.beat(2_100);
-        pulse.answered(late, 100);
+        pulse.acknowledge(late, 100);
         assert_eq!(pulse.state(2_300), State::InJeopardy);
         let last = pulse.beat(2_400);
-        pulse.answered(last, 600);
+        pulse.acknowledge(last, 600);
         assert_eq!(pulse.state(2_500), State::Alive, "it was only the link");
         pulse.end();
         assert_eq!(pulse.state(2_500), State::Lost);
@@ -131,9 +131,9 @@ mod tests {
             pulse.beat(at);
         }
         assert_eq!(pulse.sent.len(), MAX_UNANSWERED);
-        pulse.answered(1, 600);
+        pulse.acknowledge(1, 600);
         assert_eq!(pulse.safe_until_ms(), 0, "the first is forgotten");
-        pulse.answered(1_000, 600);
+        pulse.acknowledge(1_000, 600);
         assert_eq!(pulse.safe_until_ms(), 1_599);
     }
 }

@@ -54,8 +54,8 @@ pub(crate) struct ServiceInstance {
     #[arg(long, value_parser = check)]
     pub(crate) check: Option<Check>,
     /// Withdraw the instance when checks have failed for this long
-    #[arg(long, default_value = "10s", value_parser = value::duration, requires = "check")]
-    pub(crate) patience: Duration,
+    #[arg(long, alias = "patience", default_value = "10s", value_parser = value::duration, requires = "check")]
+    pub(crate) withdraw_after: Duration,
     /// Remove the registration when checks have failed for this long [default: never]
     #[arg(long, value_parser = value::duration, requires = "check")]
     pub(crate) remove_after: Option<Duration>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_client::{Discovery, Error, Found, Record, Registration};
+use conclave_client::{DiscoveredInstance, Discovery, Error, Record, Registration};
 use serde_json::json;
 
 use super::{Session, session::Stop};
@@ -30,13 +30,14 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             zone,
             labels,
             check,
-            patience,
+            withdraw_after,
             remove_after,
         }) => {
             let labels = labels.into_iter().collect();
             let record = Record { weight, zone, labels, ..Record::new(address) };
             if let Some(check) = check {
-                let registered = client.register_checked_with(&service, &record, &check, patience, remove_after).await;
+                let registered =
+                    client.register_checked_with(&service, &record, &check, withdraw_after, remove_after).await;
                 if matches!(registered, Err(Error::SessionLost)) {
                     return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
                         .hint(
@@ -44,7 +45,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
                         ));
                 }
                 registered.map_err(Fault::from)?;
-                return show("+", &Found { id: record.address.clone(), record }, is_json);
+                return show("+", &DiscoveredInstance { id: record.address.clone(), record }, is_json);
             }
             let registration = Registration::begin(&client, &service, record).await.map_err(Fault::from)?;
             show("+", &itself(&registration), is_json)?;
@@ -80,20 +81,20 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     Ok(())
 }
 
-fn itself(registration: &Registration) -> Found {
+fn itself(registration: &Registration) -> DiscoveredInstance {
     let record = registration.record().unwrap_or_else(|| Record::new(""));
-    Found { id: record.address.clone(), record }
+    DiscoveredInstance { id: record.address.clone(), record }
 }
 
 /// Returns the instances. Invalid records are skipped, as clients do, with a warning.
-fn instances(service: &Discovery) -> BTreeMap<String, Found> {
+fn instances(service: &Discovery) -> BTreeMap<String, DiscoveredInstance> {
     let (found, rejected) = service.instances();
     rejected.iter().for_each(warn);
     found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
-fn show(sign: &str, found: &Found, is_json: bool) -> Result<(), Failure> {
-    let Found { id, record } = found;
+fn show(sign: &str, found: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {
+    let DiscoveredInstance { id, record } = found;
     let Record { address, weight, zone, healthy, labels } = record;
     let line = if is_json {
         let change = match sign {

@@ -256,7 +256,7 @@ impl World {
     /// Delivers a heartbeat response, unless its stream was replaced.
     pub(super) fn promise_arrives(&mut self, at: usize, by: (u64, u64), number: u64, safe_ms: u64) {
         if (self.holders[at].life, self.holders[at].stream) == by {
-            self.holders[at].pulse.answered(number, safe_ms);
+            self.holders[at].pulse.acknowledge(number, safe_ms);
             self.judge_holders();
         }
     }

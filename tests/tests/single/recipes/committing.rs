@@ -10,7 +10,7 @@ use conclave_client::{
     Error, Session,
     commit::{
         Context, Participant, Saga, SagaOptions, Sqlite, Stage, Step, StepError, Transaction, TwoPhase,
-        TwoPhaseOptions, time_out,
+        TwoPhaseOptions, resolve_in_doubt,
     },
     store::BoxFuture,
 };
@@ -195,7 +195,7 @@ pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Sto
             break;
         }
         if let Some(id) = east.in_doubt().await.unwrap().or(west.in_doubt().await.unwrap()) {
-            let theirs = time_out(&id, &[&east, &west]).await.unwrap();
+            let theirs = resolve_in_doubt(&id, &[&east, &west]).await.unwrap();
             assert_eq!(banks.recover().await.unwrap().unwrap().stage, theirs, "at {at}");
         }
         banks.recover().await;
@@ -204,7 +204,7 @@ pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Sto
     banks.suffer(&Steps::with(Fault::Halts, TELLING_WEST), "apart").await;
     let id = east.in_doubt().await.unwrap().unwrap();
     for (alone, stage) in [(&east as &dyn Participant, Stage::Committed), (&west, Stage::Aborted)] {
-        assert_eq!(time_out(&id, &[alone]).await.unwrap(), stage);
+        assert_eq!(resolve_in_doubt(&id, &[alone]).await.unwrap(), stage);
     }
     assert!(matches!(banks.recover().await, Some(Err(Error::Split { participant, .. })) if participant == "west"));
 }
