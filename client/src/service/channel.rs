@@ -131,28 +131,37 @@ impl Channel {
         // Subscribe before the first read, so that no change is missed.
         let mut news = service.subscribe();
         shared.learn(service);
-        let (held, mut dropped) = oneshot::channel();
+        let (held, dropped) = oneshot::channel();
         let (task, service) = (Arc::clone(&shared), service.clone());
         tokio::spawn(async move {
-            let mut sweeps = tokio::time::interval(SWEEP);
-            loop {
-                tokio::select! {
-                    _ = &mut dropped => return,
-                    changed = news.next() => match changed {
+            let follow = async {
+                loop {
+                    match news.next().await {
                         Ok(()) => task.learn(&service),
-                        // Keep using the known instances.
-                        Err(error) => {
-                            tracing::error!(%error, "channel stopped receiving service updates");
-                            let _ = (&mut dropped).await;
-                            return;
-                        }
-                    },
-                    _ = sweeps.tick() => locked(&task.state).sweep(),
+                        Err(error) => return error,
+                    }
                 }
-            }
+            };
+            crate::store::before(dropped, maintain(follow, || locked(&task.state).sweep())).await;
         });
         Ok(Self { shared, _held: Arc::new(held) })
     }
+}
+
+/// Calls `sweep` periodically, even after `follow` has failed: ejected instances return only through a sweep.
+async fn maintain(follow: impl Future<Output = crate::Error>, mut sweep: impl FnMut()) {
+    let follow = async {
+        let error = follow.await;
+        tracing::error!(%error, "service discovery stopped; keeping the known instances");
+    };
+    let sweeps = async {
+        let mut ticks = tokio::time::interval(SWEEP);
+        loop {
+            ticks.tick().await;
+            sweep();
+        }
+    };
+    tokio::join!(follow, sweeps);
 }
 
 impl State {
@@ -349,5 +358,20 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         Box::pin(Arc::clone(&self.shared).send(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn sweeps_continue_after_discovery_fails() {
+        let (count, mut counted) = tokio::sync::watch::channel(0);
+        tokio::spawn(maintain(async { crate::Error::TooLarge { max_bytes: 0 } }, move || {
+            count.send_modify(|count| *count += 1)
+        }));
+        let swept = tokio::time::timeout(60 * SWEEP, counted.wait_for(|count| *count >= 2)).await;
+        assert!(matches!(swept, Ok(Ok(_))));
     }
 }
