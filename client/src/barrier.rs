@@ -2,7 +2,7 @@
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
-use crate::{Cache, CacheOptions, Client, Error, Keys, txn};
+use crate::{Cache, CacheOptions, Client, Error, Keys, RequestOp, call::Repeat, store::Layout, txn};
 
 /// A barrier that starts closed and blocks waiters until a client opens it.
 ///
@@ -11,8 +11,8 @@ use crate::{Cache, CacheOptions, Client, Error, Keys, txn};
 ///
 /// *Costs.* One write to open or close. Each waiter uses one read and one watch.
 ///
-/// *Failures.* A wait survives reconnects, failover and compaction. A disconnected waiter may miss a brief opening. A
-/// retry after a lost response may reopen a barrier that another client closed concurrently.
+/// *Failures.* A wait survives reconnects, failover and compaction. A disconnected waiter may miss a brief opening. On
+/// etcd, a retry after a lost response may reopen a barrier that another client closed concurrently.
 #[derive(Clone, Debug)]
 pub struct Barrier {
     client: Client,
@@ -33,8 +33,7 @@ impl Barrier {
     /// # Errors
     /// Fails if the request fails.
     pub async fn open(&self) -> Result<(), Error> {
-        let success = vec![txn::put(self.key.clone(), "")];
-        self.client.txn_again(TxnRequest { success, ..Default::default() }).await.map(drop)
+        self.write(txn::put(self.key.clone(), "")).await
     }
 
     /// Closes the barrier for future waiters.
@@ -42,8 +41,13 @@ impl Barrier {
     /// # Errors
     /// Fails if the request fails.
     pub async fn close(&self) -> Result<(), Error> {
-        let success = vec![txn::delete(Keys::one(self.key.clone()))];
-        self.client.txn_again(TxnRequest { success, ..Default::default() }).await.map(drop)
+        self.write(txn::delete(Keys::one(self.key.clone()))).await
+    }
+
+    async fn write(&self, change: RequestOp) -> Result<(), Error> {
+        self.client.check_recipe_name(&self.key, Layout::Key).await?;
+        let request = TxnRequest { success: vec![change], ..Default::default() };
+        self.client.call("/etcdserverpb.KV/Txn", Repeat::Deduplicated, request).await
     }
 
     /// Waits until the barrier is open, with no timeout.
@@ -51,6 +55,7 @@ impl Barrier {
     /// # Errors
     /// [`Error::Refused`] without read permission, or any error from the initial read.
     pub async fn wait(&self) -> Result<(), Error> {
+        self.client.check_recipe_name(&self.key, Layout::Key).await?;
         let gate = Cache::fill(&self.client, Keys::one(self.key.clone()), CacheOptions::default()).await?;
         gate.until(|gate| (!gate.kvs.is_empty()).then_some(())).await
     }

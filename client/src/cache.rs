@@ -269,7 +269,7 @@ impl Shared {
         loop {
             let is_behind = *wanted.borrow_and_update() > locked(&self.copy).revision;
             if is_behind {
-                watcher.ask();
+                watcher.request_progress();
             }
             tokio::select! {
                 biased;

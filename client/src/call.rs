@@ -40,6 +40,8 @@ const QUEUE: usize = 64;
 pub(crate) enum Repeat {
     /// The request is read-only or idempotent.
     Yes,
+    /// Always, but with an idempotency key, so that on Conclave a delayed attempt cannot undo a later write.
+    Deduplicated,
     /// Only if the server deduplicates requests.
     IfRemembered,
     No,
@@ -81,7 +83,7 @@ impl Client {
         &self,
         path: &'static str,
         repeat: Repeat,
-        message: T,
+        mut message: T,
         until: Instant,
         retried: &mut bool,
     ) -> Result<R, Error>
@@ -89,8 +91,10 @@ impl Client {
         T: Message + Clone + 'static,
         R: Message + Default + 'static,
     {
+        self.namespace.add_to(&mut message);
         let once: [u8; 16] = rand::random();
-        let once = (repeat == Repeat::IfRemembered).then(|| BinaryMetadataValue::from_bytes(&once));
+        let once = matches!(repeat, Repeat::IfRemembered | Repeat::Deduplicated)
+            .then(|| BinaryMetadataValue::from_bytes(&once));
         let (mut pause, mut renewed) = (FIRST_PAUSE, false);
         loop {
             let link = self.link(until).await?;
@@ -109,7 +113,10 @@ impl Client {
                 }
             };
             let status = match timeout_at(until, attempt(unary(link.channel.clone(), path, request), abandon)).await {
-                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Ok(mut answer)) => {
+                    self.namespace.strip_from(&mut answer);
+                    return Ok(answer);
+                }
                 Ok(Err(status)) => status,
                 Err(_) => {
                     // The deadline may be too short for a probe. The next call starts with one.
@@ -142,7 +149,7 @@ impl Client {
 
     async fn may_repeat(&self, repeat: Repeat, until: Instant) -> bool {
         match repeat {
-            Repeat::Yes => true,
+            Repeat::Yes | Repeat::Deduplicated => true,
             Repeat::IfRemembered => self.remembers(until).await || is_mutant(),
             Repeat::No => false,
         }

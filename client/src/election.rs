@@ -53,7 +53,7 @@ impl Client {
     /// Follows the leader of an election, without a session.
     #[must_use]
     pub fn observe(&self, election: &str) -> Observer {
-        Observer { client: self.clone(), name: election.to_owned(), answers: None, seen: (0, 0) }
+        Observer { client: self.clone(), name: self.namespace.name(election), answers: None, seen: (0, 0) }
     }
 
     /// Returns the key of an election's current leader, if there is one.

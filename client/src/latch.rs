@@ -2,7 +2,10 @@
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
-use crate::{Cache, CacheOptions, Client, Error, Keys, Listing, txn};
+use crate::{Cache, CacheOptions, Client, Error, Get, KeyValue, Keys, Listing, store::Layout, txn};
+
+/// A part's value is this prefix and its name, which distinguishes part `b/c` of latch `a` from part `c` of latch `a/b`.
+const PART: &str = "latch-part:";
 
 /// A latch that opens, and stays open, once all parts of a task are done.
 ///
@@ -30,14 +33,26 @@ impl Client {
 }
 
 impl Latch {
-    /// Marks a part as done and returns how many remain.
+    /// Marks a part as done and returns how many remain. A nested latch can make the number too low, but never 0.
     ///
     /// # Errors
     /// Fails if the request fails. Retrying is safe.
     pub async fn count_down(&self, part: &str) -> Result<usize, Error> {
-        let success = vec![txn::put(format!("{}/{part}", self.name), ""), txn::count(self.keys())];
+        // Only waiters look for recipes under the name, which takes a scan of all parts.
+        self.client.check_recipe_name(&self.name, Layout::Key).await?;
+        let success = vec![txn::put(format!("{}/{part}", self.name), format!("{PART}{part}")), txn::count(self.keys())];
         let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
-        Ok(self.parts.saturating_sub(txn::counted(&answer)))
+        match self.parts.saturating_sub(txn::counted(&answer)) {
+            0 => {
+                // The count includes nested latches. Reading at its revision keeps concurrent parts from both seeing 0.
+                let all = Get::range(self.keys()).at_revision(answer.header.unwrap_or_default().revision);
+                match self.client.range(all.into()).await {
+                    Err(Error::Compacted) => Ok(self.remaining(&self.client.list(&self.keys()).await?.kvs)),
+                    all => Ok(self.remaining(&all?.kvs)),
+                }
+            }
+            remaining => Ok(remaining),
+        }
     }
 
     /// Waits until all parts are done, with no timeout.
@@ -45,8 +60,17 @@ impl Latch {
     /// # Errors
     /// [`Error::Refused`] without read permission, or any error from the initial read.
     pub async fn wait(&self) -> Result<(), Error> {
+        self.client.check_recipe_name(&self.name, Layout::Prefix(&[])).await?;
         let done = Cache::fill(&self.client, self.keys(), CacheOptions::default()).await?;
-        done.until(|done: &Listing| (done.kvs.len() >= self.parts).then_some(())).await
+        done.until(|done: &Listing| (self.remaining(&done.kvs) == 0).then_some(())).await
+    }
+
+    /// Keys without the marker count as parts, because older clients and other tools do not write it.
+    fn remaining(&self, kvs: &[KeyValue]) -> usize {
+        let is_own = |kv: &&KeyValue| {
+            kv.value.strip_prefix(PART.as_bytes()).is_none_or(|part| kv.key.get(self.name.len() + 1..) == Some(part))
+        };
+        self.parts.saturating_sub(kvs.iter().filter(is_own).count())
     }
 
     fn keys(&self) -> Keys {

@@ -43,6 +43,17 @@ impl Client {
         Ok(u64::try_from(left.ttl).ok().map(Duration::from_secs))
     }
 
+    /// Returns the keys that are attached to a lease. A lease that has ended has none.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
+    pub async fn lease_keys(&self, id: i64) -> Result<Vec<crate::Bytes>, Error> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+        let response: pb::LeaseTimeToLiveResponse =
+            self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
+        Ok(response.keys)
+    }
+
     /// Ends a lease and deletes its keys. Succeeds if it has already ended.
     ///
     /// # Errors

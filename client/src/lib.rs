@@ -29,6 +29,7 @@
 //! A [`queue`] or a [`topic`] distributes work, and [`placement`] distributes data. [`Txn`] and [`Stm`] change several keys atomically, and
 //! [`commit`] several databases. [`Scheduler`], [`RateLimiter`] and [`Flags`] share a cron schedule, a rate limit and feature flags.
 //! [`Registration`], [`Client::register_checked`] and [`Discovery`] publish and find service instances.
+//! [`Client::namespace`] confines a client to a key prefix, and [`admin`] manages members, users and storage.
 //!
 //! # Retries
 //! A read is retried at another member. A write is retried with an idempotency key, so Conclave applies it once. etcd has no such keys: there,
@@ -37,6 +38,7 @@
 //! # Limits of a lock
 //! A process can be paused between checking [`Guard::is_protected`] and writing. Only the fencing token protects against that.
 
+pub mod admin;
 pub mod balance;
 mod barrier;
 mod cache;
@@ -59,6 +61,7 @@ mod limiter;
 mod line;
 mod lock;
 mod mutexes;
+mod namespace;
 mod numbered;
 mod options;
 mod pem;
@@ -136,6 +139,7 @@ use call::Link;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
+    namespace: namespace::Namespace,
 }
 
 pub(crate) struct Shared {
@@ -149,6 +153,8 @@ pub(crate) struct Shared {
     pub(crate) remembers: std::sync::OnceLock<bool>,
     /// Serializes dialing, because all calls reconnect at once when a member fails.
     dialing: tokio::sync::Mutex<()>,
+    /// Recipe names, including their namespace, that have passed the check for nesting.
+    checked_names: Sync<std::collections::BTreeSet<(store::Layout, String)>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -164,7 +170,9 @@ fn locked<T>(mutex: &Sync<T>) -> std::sync::MutexGuard<'_, T> {
 impl Client {
     fn new(options: Options, endpoints: Vec<Endpoint>) -> Self {
         Self {
+            namespace: namespace::Namespace::default(),
             shared: Arc::new(Shared {
+                checked_names: Sync::default(),
                 options,
                 channels: endpoints.iter().map(|_| Sync::new(None)).collect(),
                 endpoints,

@@ -2,7 +2,7 @@
 
 use conclave_proto::etcdserverpb::TxnRequest;
 
-use crate::{Client, Counter, Error, txn};
+use crate::{Client, Counter, Error, store::Layout, txn};
 
 /// Generates unique, increasing numbers.
 ///
@@ -38,6 +38,7 @@ impl Sequence {
     /// # Errors
     /// Fails if the request fails.
     pub async fn next(&self) -> Result<i64, Error> {
+        self.client.check_recipe_name(&self.name, Layout::Key).await?;
         // Each write has a unique revision, so a retry only skips a number.
         let success = vec![txn::put(self.name.clone(), "")];
         let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;

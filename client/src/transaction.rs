@@ -196,6 +196,16 @@ impl Get {
         Self(RangeRequest { keys_only: true, ..self.0 })
     }
 
+    /// Returns only [`RangeResponse::count`](crate::RangeResponse::count), for [`Client::range`].
+    pub fn count_only(self) -> Self {
+        Self(RangeRequest { count_only: true, ..self.0 })
+    }
+
+    /// Reads the member's own state, which needs no quorum but may be stale.
+    pub fn serializable(self) -> Self {
+        Self(RangeRequest { serializable: true, ..self.0 })
+    }
+
     pub fn ascending(self, by: SortTarget) -> Self {
         Self(RangeRequest { sort_order: SortOrder::Ascend.into(), sort_target: by.into(), ..self.0 })
     }
@@ -218,6 +228,11 @@ impl Put {
     /// Attaches the key to a lease or a session, whose end deletes it.
     pub fn lease(self, lease: i64) -> Self {
         Self(PutRequest { lease, ..self.0 })
+    }
+
+    /// Keeps the key's current lease. The key must exist.
+    pub fn keep_lease(self) -> Self {
+        Self(PutRequest { ignore_lease: true, ..self.0 })
     }
 
     /// Returns the value that is replaced.

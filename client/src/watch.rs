@@ -5,7 +5,8 @@ mod continuity;
 use conclave_proto::{
     conclave::v1 as own,
     etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion as Asking,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
+        watch_request::RequestUnion as Asking,
     },
     mvccpb::Event,
 };
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming};
 
 use crate::{
-    Client, Error, Keys,
+    Client, Error, EventType, Keys,
     call::{Fate, Link, is_broken, judge, messages},
 };
 use continuity::Observed;
@@ -31,6 +32,8 @@ pub struct Watcher {
     keys: Keys,
     also: Vec<Keys>,
     keys_only: bool,
+    /// The request without its range and revision.
+    options: WatchCreateRequest,
     /// The next revision to deliver, or 0 to start from now.
     next: i64,
     stream: Option<Stream>,
@@ -63,6 +66,7 @@ impl Client {
             keys,
             also,
             keys_only,
+            options: WatchCreateRequest::default(),
             next: revision.max(0),
             stream: None,
             fail_on_disconnect: false,
@@ -84,6 +88,32 @@ impl Watcher {
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self
+    }
+
+    /// Includes each key's previous value in [`Event::prev_kv`], unless that value was compacted.
+    #[must_use]
+    pub fn with_previous(mut self) -> Self {
+        self.options.prev_kv = true;
+        self
+    }
+
+    /// Delivers only events of one type. The server filters out the others.
+    #[must_use]
+    pub fn only(mut self, kind: EventType) -> Self {
+        let filter = match kind {
+            EventType::Put => FilterType::Nodelete,
+            EventType::Delete => FilterType::Noput,
+        };
+        self.options.filters = vec![filter.into()];
+        self
+    }
+
+    /// Delivers empty [`Changes`] while the range is idle, at the server's `--watch-progress-notify-interval`. They advance
+    /// the revision from which the watcher resumes, so that compaction is less likely to overtake it.
+    #[must_use]
+    pub fn with_progress(mut self) -> Self {
+        self.options.progress_notify = true;
         self
     }
 
@@ -118,7 +148,7 @@ impl Watcher {
                 observed.check(self.client.range(observed.probe(&self.keys)).await)?;
             }
             stream.is_checked = true;
-            let answer = match stream.answers.message().await {
+            let mut answer = match stream.answers.message().await {
                 Ok(Some(answer)) => answer,
                 ended => {
                     let endpoint = self.client.endpoint(stream.link.at).to_owned();
@@ -132,9 +162,14 @@ impl Watcher {
                     continue;
                 }
             };
+            self.client.namespace.strip_from(&mut answer);
             let revision = answer.header.unwrap_or_default().revision;
             if !answer.canceled {
-                self.observed.get_or_insert_default().record(&answer, self.next, self.keys_only);
+                let observed = self.observed.get_or_insert_default();
+                observed.record(&answer, self.next, self.keys_only);
+                if !self.options.filters.is_empty() {
+                    observed.forget_event();
+                }
             }
             if answer.canceled {
                 if answer.compact_revision > 0 {
@@ -159,8 +194,9 @@ impl Watcher {
         }
     }
 
-    /// Requests a progress notification, delivered by [`next`](Self::next). None arrives while the watcher lags.
-    pub(crate) fn ask(&self) {
+    /// Requests a progress notification, delivered by [`next`](Self::next). None arrives while the watcher lags
+    /// or is disconnected, as it is before the first call of `next`.
+    pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
             // A full queue already holds the same request.
             let progress = WatchProgressRequest {};
@@ -176,20 +212,16 @@ impl Watcher {
     }
 
     async fn open(&mut self) -> Result<(), Error> {
-        let create = WatchCreateRequest {
-            key: self.keys.key.clone(),
-            range_end: self.keys.end.clone(),
-            start_revision: self.next,
-            ..Default::default()
-        };
+        let Keys { key, end: range_end } = self.client.namespace.keys(&self.keys);
+        let create = WatchCreateRequest { key, range_end, start_revision: self.next, ..self.options.clone() };
         let client = &self.client;
         let (answers, out, link) = if self.also.is_empty() && !self.keys_only {
             let create = WatchRequest { request_union: Some(Asking::CreateRequest(create)) };
             let opened = client.stream("/etcdserverpb.Watch/Watch", || messages(create.clone())).await?;
             (opened.0, Out::Etcd(opened.1), opened.2)
         } else {
-            let range = |keys: &Keys| own::WatchRange { key: keys.key.clone(), range_end: keys.end.clone() };
-            let also = self.also.iter().map(range).collect();
+            let also = self.also.iter().map(|keys| client.namespace.keys(keys));
+            let also = also.map(|keys| own::WatchRange { key: keys.key, range_end: keys.end }).collect();
             let create = own::WatchCreate { watch: Some(create), also, keys_only: self.keys_only };
             let create = own::WatchRequest { request: Some(own::watch_request::Request::Create(create)) };
             let opened = client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;

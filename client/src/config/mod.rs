@@ -21,7 +21,7 @@ use conclave_proto::{
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 
-use crate::{Cache, CacheOptions, Client, Error, Keys, Listing, txn};
+use crate::{Cache, CacheOptions, Client, Error, Keys, Listing, store::Layout, txn};
 use choice::{Chosen, Reader};
 
 /// Options for reading and validating a configuration.
@@ -271,6 +271,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         seen: &Version<T>,
     ) -> Result<i64, Error> {
         let Shared { client, name, cache, .. } = &*self.shared;
+        client.check_recipe_name(name, Layout::Prefix(&["value", "percent"])).await?;
         success.extend(keys.iter().map(|(key, text)| match text {
             Some(text) => txn::put(format!("{name}/{key}"), text.clone()),
             None => txn::delete(Keys::one(format!("{name}/{key}"))),

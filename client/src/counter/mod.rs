@@ -21,7 +21,7 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use tokio::time::Instant;
 
-use crate::{Client, Error, Keys, Listing, locked, txn};
+use crate::{Client, Error, Keys, Listing, locked, store::Layout, txn};
 
 /// Maximum age of the last read before an addition. Keeps the history needed for recovery recent enough to exist.
 const FRESH: Duration = Duration::from_secs(60);
@@ -77,6 +77,7 @@ impl Counter {
     }
 
     async fn write(&self, amount: i64) -> Result<i64, Error> {
+        self.client.check_recipe_name(&self.name, Layout::Prefix(&["plus/", "minus/"])).await?;
         let until = Instant::now() + self.client.options().deadline;
         let mark = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         while Instant::now() < until {

@@ -8,7 +8,7 @@ mod round;
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{PutRequest, PutResponse, TxnRequest};
 
-use crate::{Cache, CacheOptions, Error, Keys, Session, State, call::Repeat, txn};
+use crate::{Cache, CacheOptions, Error, Keys, Session, State, call::Repeat, store::Layout, txn};
 use round::{Round, Step};
 
 /// Synchronizes the start and end of rounds for a fixed number of members.
@@ -50,6 +50,7 @@ impl DoubleBarrier {
     /// [`Error::SessionLost`], also if another client deleted this member's key, or any request error.
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
+        client.check_recipe_name(&self.name, Layout::Prefix(&["round"])).await?;
         let place = MemberKey::take(&self.session, &self.name).await?;
         let all = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
         loop {
@@ -101,15 +102,23 @@ struct MemberKey {
     name: String,
     id: String,
     is_taken: bool,
+    /// An abandoned request may create the key again after its deletion.
+    may_reappear: bool,
 }
 
 impl MemberKey {
     async fn take(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
         // Create the guard first, so that the key is deleted on error or cancellation.
-        let place = Self { session: session.clone(), name: name.to_owned(), id, is_taken: true };
+        let mut place =
+            Self { session: session.clone(), name: name.to_owned(), id, is_taken: true, may_reappear: true };
         let put = PutRequest { key: place.key(), lease: session.id(), ..Default::default() };
-        session.client().call::<_, PutResponse>("/etcdserverpb.KV/Put", Repeat::Yes, put).await?;
+        let (until, mut retried) = (tokio::time::Instant::now() + session.client().options().deadline, false);
+        let _: PutResponse = session
+            .client()
+            .call_counted("/etcdserverpb.KV/Put", Repeat::Deduplicated, put, until, &mut retried)
+            .await?;
+        place.may_reappear = retried;
         Ok(place)
     }
 
@@ -132,6 +141,9 @@ impl MemberKey {
 
 impl Drop for MemberKey {
     fn drop(&mut self) {
+        if self.may_reappear {
+            self.session.places().retire(self.key());
+        }
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if !self.is_taken {

@@ -87,9 +87,10 @@ impl Client {
             withdraw_after_ms: millis(withdraw_after),
             remove_after_ms: remove_after.map(millis),
         });
-        let key = format!("{service}/{}", record.address);
+        // Members read definitions from one cluster-wide prefix.
+        let (client, key) = (self.without_namespace(), self.namespace.name(&format!("{service}/{}", record.address)));
         let check_key = format!("{CHECKS_PREFIX}{key}");
-        let former = self.get(check_key.clone()).await?;
+        let former = client.get(check_key.clone()).await?;
         let reused = former.as_ref().and_then(own_lease);
         let lease = match reused {
             Some(lease) => lease,
@@ -97,17 +98,22 @@ impl Client {
         };
         let registered = async {
             let define = Put::new(check_key.clone(), definition).lease(lease);
-            let defined = self.transaction().then(define).commit().await?.revision;
+            let defined = client.transaction().then(define).commit().await?.revision;
             let began = Instant::now();
             while began.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
                 sleep(POLL_INTERVAL).await;
-                if self.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
+                if client.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
                     return Ok(lease);
                 }
             }
             if let Some(former) = former {
                 let restore = Put::new(former.key, former.value).lease(former.lease);
-                self.transaction().when(Field::mod_revision(check_key).equals(defined)).then(restore).commit().await?;
+                client
+                    .transaction()
+                    .when(Field::mod_revision(check_key).equals(defined))
+                    .then(restore)
+                    .commit()
+                    .await?;
             }
             Err(Error::SessionLost)
         };
@@ -131,11 +137,11 @@ impl Client {
     /// # Errors
     /// [`Error::NoSuch`] if the instance has no health check; the errors of any call.
     pub async fn deregister(&self, service: &str, address: &str) -> Result<(), Error> {
-        let key = format!("{service}/{address}");
-        let definition = self.get(format!("{CHECKS_PREFIX}{key}")).await?;
+        let (client, key) = (self.without_namespace(), self.namespace.name(&format!("{service}/{address}")));
+        let definition = client.get(format!("{CHECKS_PREFIX}{key}")).await?;
         let definition =
             definition.ok_or_else(|| Error::NoSuch(format!("checked instance {address:?} of service {service:?}")))?;
-        self.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
+        client.transaction().then(Delete::key(definition.key.clone())).then(Delete::key(key)).commit().await?;
         match own_lease(&definition) {
             Some(lease) => self.revoke_lease(lease).await,
             None => Ok(()),

@@ -21,6 +21,7 @@ use std::{
 
 use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 pub(crate) use home::{Attempts, Home, check_name, decode, encode, millis, require};
+pub(crate) use nesting::Layout;
 pub(crate) use remembered::Remembered;
 
 use crate::{Bytes, Client, Error, KeyValue, Keys, Session, State, txn};

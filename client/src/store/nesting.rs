@@ -3,13 +3,60 @@
 use serde::de::IgnoredAny;
 
 use super::{Home, decode, home::About, require};
-use crate::{Code, Compare, Error, Get, Keys, txn};
+use crate::{Client, Code, Compare, Error, Get, Keys, locked, txn};
 
 const PAGE_KEYS: u32 = 1_000;
+/// A client that uses more names than this checks some of them again.
+const MAX_CHECKED_NAMES: usize = 4_096;
+
+/// The keys of a recipe that is used without being declared.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Layout {
+    /// The name is its only key.
+    Key,
+    /// It owns the keys under its name, and exists if one of them starts with one of these strings.
+    Prefix(&'static [&'static str]),
+}
+
+impl Client {
+    /// Rejects a new name that overlaps a declared recipe. A name that already holds data stays usable.
+    pub(crate) async fn check_recipe_name(&self, name: &str, layout: Layout) -> Result<(), Error> {
+        let entry = (layout, self.namespace.name(name));
+        if locked(&self.shared.checked_names).contains(&entry) {
+            return Ok(());
+        }
+        match Box::pin(Home::new(self, name).check_undeclared(layout)).await {
+            // A user may be allowed to write without reading.
+            Ok(()) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let mut checked = locked(&self.shared.checked_names);
+        if checked.len() == MAX_CHECKED_NAMES {
+            checked.clear();
+        }
+        checked.insert(entry);
+        Ok(())
+    }
+}
 
 impl Home {
-    /// Returns the conditions under which the name is still free of overlaps.
-    pub(super) async fn check_nesting(&self) -> Result<Vec<Compare>, Error> {
+    async fn check_undeclared(&self, layout: Layout) -> Result<(), Error> {
+        let own = match layout {
+            Layout::Key if !self.name.contains('/') => return Ok(()),
+            Layout::Key => vec![Keys::one(self.name.to_string())],
+            Layout::Prefix(starts) => starts.iter().map(|start| self.all(start)).collect(),
+        };
+        let reads: Vec<_> = own.into_iter().map(|keys| Get::range(keys).keys_only().limit(1).into()).collect();
+        if !reads.is_empty() && self.read_each(reads).await?.0.iter().any(|found| !found.kvs.is_empty()) {
+            return Ok(());
+        }
+        match layout {
+            Layout::Key => self.check_ancestors().await.map(drop),
+            Layout::Prefix(_) => self.check_nesting().await.map(drop),
+        }
+    }
+
+    async fn check_ancestors(&self) -> Result<Vec<Compare>, Error> {
         let mut conditions = Vec::new();
         for (end, _) in self.name.match_indices('/') {
             match self.check_other(&self.name[..end]).await {
@@ -18,6 +65,12 @@ impl Home {
                 checked => conditions.push(checked?),
             }
         }
+        Ok(conditions)
+    }
+
+    /// Returns the conditions under which the name is still free of overlaps.
+    pub(super) async fn check_nesting(&self) -> Result<Vec<Compare>, Error> {
+        let mut conditions = self.check_ancestors().await?;
         let (mut rest, mut first_revision) = (self.all(""), None);
         loop {
             let ([page], revision) = self.read([Get::range(rest.clone()).keys_only().limit(PAGE_KEYS).into()]).await?;

@@ -41,6 +41,11 @@ impl Observed {
         (self.cluster, self.revision, self.keys_only) = (header.cluster_id, delivered.max(self.revision), keys_only);
     }
 
+    /// For a filtered watch, where an event that was not delivered may have superseded the last one.
+    pub(super) fn forget_event(&mut self) {
+        self.last_event = None;
+    }
+
     /// The read whose outcome [`check`](Self::check) takes. It needs no permission that the watch does not need.
     pub(super) fn probe(&self, watched: &Keys) -> RangeRequest {
         let last = self.last_event.as_ref().and_then(|event| event.kv.as_ref());

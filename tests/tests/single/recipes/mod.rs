@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod client_api;
 mod committing;
 mod configuring;
 mod counting;
@@ -129,6 +130,11 @@ macro_rules! recipes {
 }
 
 recipes! {
+    client_api::a_namespace_hides_other_keys,
+    client_api::watch_options_survive_a_reconnect,
+    client_api::users_and_roles_are_managed,
+    client_api::storage_and_members_are_managed,
+    client_api::undeclared_recipes_reject_new_nested_names,
     locking::a_late_acquire_neither_removes_nor_leaks_a_key,
     locking::guards_notice_a_forced_release,
     locking::a_latch_leads_again_after_losing_its_session,
