@@ -3,6 +3,7 @@
 #
 #   scripts/clients.sh generate    regenerate their code from proto/proto/conclave/v1
 #   scripts/clients.sh build DIR   install both packages, their examples and their tests into DIR
+#   scripts/clients.sh java DIR    generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -39,8 +40,22 @@ case ${1:-} in
     cp -RT clients/python "$out/source"
     pip_install --no-compile --no-warn-conflicts --target "$out/python" "$out/source"
     ;;
+  java)
+    out=$(realpath "${2:?java needs a directory}")
+    guide=$(scripts/foreign.sh guide-java)
+    ln -sfn "$(dirname "$guide")/target/dependency" "$out/lib"
+    platform=linux-$(uname -m | sed s/aarch64/aarch_64/)
+    # These match the protobuf and gRPC runtimes that jetcd brings.
+    for artifact in com.google.protobuf:protoc:3.25.8 io.grpc:protoc-gen-grpc-java:1.82.0; do
+      mvn -q -B dependency:copy -Dartifact="$artifact:exe:$platform" -DoutputDirectory="$out" -Dmdep.stripVersion
+    done
+    chmod +x "$out"/*.exe
+    "$out/protoc-$platform.exe" --plugin=protoc-gen-grpc-java="$out/protoc-gen-grpc-java-$platform.exe" \
+      -I proto/proto --java_out="$out" --grpc-java_out="$out" proto/proto/conclave/v1/*.proto
+    javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
+    ;;
   *)
-    sed -n '2,5s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,6s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

@@ -15,7 +15,7 @@ use conclave_client::{Error, Options, Session, SessionOptions};
 use conclave_tests::{
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Kind, conclavectl, root, run_to_end},
+    process::{Kind, conclavectl, root, wait_for_end},
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -73,10 +73,38 @@ async fn go_and_python_packages_pass_their_tests_after_the_leader_is_killed() ->
     for mut tests in [python(packages.path(), "tests/test_conclave.py"), Command::new(packages.path().join("go-tests"))]
     {
         tests.env("CONCLAVE_ENDPOINTS", urls.join(","));
-        let ended = run_to_end(tests)?;
-        ensure!(ended.status.success(), "{}\n{}", ended.stdout, ended.stderr);
+        let status = wait_for_end(&mut tests.spawn()?, Duration::from_secs(300))?;
+        ensure!(status.success(), "{tests:?}: {status}");
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads protoc and jetcd, and compiles Java"]
+fn generated_java_stubs_take_a_lock_beside_jetcd() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    ensure!(Command::new(root().join("scripts/clients.sh")).arg("java").arg(dir.path()).status()?.success());
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let mut java = Command::new("timeout");
+    java.args(["300", "java", "-XX:TieredStopAtLevel=1", "-cp", ".:lib/*", "GeneratedStubs"]).current_dir(&dir);
+    let output = java.arg(cluster.members[0].client.to_string()).output()?;
+    ensure!(output.status.success() && output.stdout == b"token 2, released true\n", "{output:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_library_finds_the_leader_to_move_leadership() -> Result<()> {
+    let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
+    eventually("a transfer", async || {
+        let mut urls = cluster.urls();
+        urls.rotate_left((cluster.leader().await? + 1) % 3);
+        let admin = Options::new(urls).connect().await?.admin();
+        let follower = admin.status().await?.header.context("a header")?.member_id;
+        admin.move_leader(follower).await?;
+        ensure!(admin.status().await?.leader == follower);
+        Ok(())
+    })
+    .await
 }
 
 /// Holders of one lock, each of which appends `LANGUAGE TOKEN` lines to a journal while it believes that it holds the lock.

@@ -15,6 +15,7 @@ mod proxies;
 mod recipes;
 mod reference;
 mod resumption;
+mod retries;
 mod secrets;
 mod sockets;
 mod stacks;

@@ -1,10 +1,12 @@
 //! The commands that hold something: their programs never outlive it, and they rejoin after losing a session.
 
 use std::{
+    cell::RefCell,
     fs,
     os::unix::process::CommandExt,
     path::Path,
     process::{Child, Command, Stdio},
+    sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
 
@@ -14,6 +16,7 @@ use conclave_tests::{
     cluster::eventually,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, wait_for_end},
+    proxy::Proxy,
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -28,9 +31,21 @@ struct Running {
 
 impl Running {
     fn start(server: &Server, args: &[&str], script: &str) -> Result<Self> {
+        Self::spawn(server, &[args, &["--kill-after=200ms", "--", "sh", "-c", script]].concat(), script)
+    }
+
+    /// Also makes `script` the editor, and the password command of the context `c`.
+    fn spawn(server: &Server, args: &[&str], script: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
+        let context =
+            format!("[contexts.c]\nendpoints = [{:?}]\nuser = 'root'\npassword-command = {script:?}\n", server.url());
+        fs::write(dir.path().join("config"), context)?;
         let mut command = Command::new(conclavectl()?);
-        command.args(["--endpoints", &server.url()]).args(args).args(["--kill-after=200ms", "--", "sh", "-c", script]);
+        if !args[0].starts_with("--endpoints") {
+            command.args(["--endpoints", &server.url()]);
+        }
+        command.args(args);
+        command.env("CONCLAVECTL_CONFIG", "config").env("VISUAL", format!("{script}; :")).env("TMPDIR", dir.path());
         command
             .current_dir(&dir)
             .process_group(0)
@@ -166,4 +181,99 @@ async fn foreign_text_is_cleaned_on_input_and_escaped_on_output() -> Result<()> 
     );
     ensure!(ctl.run(&["txn"], "\u{feff}version(\"x\") = \"0\"\r\n\r\n\r\n\r\n")?.out.starts_with("SUCCESS"));
     Ok(())
+}
+
+#[tokio::test]
+async fn programs_without_a_lock_end_with_the_command() -> Result<()> {
+    let (server, client, _) = start().await?;
+    client.put("k", "v").await?;
+    let mut orphans = Vec::new();
+    for args in
+        [&["watch", "k", "--rev=1", "--", "sh", "-c", STUBBORN][..], &["edit", "k"], &["--context=c", "get", "k"]]
+    {
+        for signal in [Signal::TERM, Signal::KILL] {
+            let mut command = Running::spawn(&server, args, STUBBORN)?;
+            orphans.push((args[0], command.watchdog_and_orphan().await?.1));
+            kill_process(Pid::from_child(&command.child), signal)?;
+            command.exit_code()?;
+        }
+    }
+    for (command, orphan) in orphans {
+        eventually("the orphan's end", async || (!exists(orphan)).then_some(()).context(command)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_watch_program_may_start_a_daemon() -> Result<()> {
+    let (server, client, _) = start().await?;
+    client.put("k", "1").await?;
+    client.put("k", "2").await?;
+    let script = "test -e pids && exit 3; sleep 120 >/dev/null & echo $PPID $! > pids";
+    let mut watch = Running::spawn(&server, &["watch", "k", "--rev=1", "--", "sh", "-c", script], "")?;
+    ensure!(watch.exit_code()? == Some(1));
+    ensure!(fs::read_to_string(watch.dir.path().join("log"))?.contains("(exit status 3)"));
+    let (watchdog, daemon) = watch.watchdog_and_orphan().await?;
+    ensure!(!exists(watchdog) && exists(daemon));
+    Ok(kill_process(daemon, Signal::KILL)?)
+}
+
+#[tokio::test]
+async fn a_password_command_supplies_its_first_line() -> Result<()> {
+    let (server, client, _) = start().await?;
+    let admin = client.admin();
+    admin.add_user("root", Some("secret")).await?;
+    admin.grant_role("root", "root").await?;
+    admin.enable_auth().await?;
+    for (script, succeeds) in [("echo secret; echo note", true), ("echo secret; exit 3", false), ("true", false)] {
+        let code = Running::spawn(
+            &server,
+            &["--context=c", "--command-timeout=25s", "--dial-timeout=25s", "get", "k"],
+            script,
+        )?
+        .exit_code()?;
+        ensure!((code == Some(0)) == succeeds, "{script}: {code:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn mirrors_continue_after_an_outage_of_either_side() -> Result<()> {
+    let ((source, writer, _), (destination, reader, _)) = (start().await?, start().await?);
+    let mirror = async |command: &str, warning: &str| {
+        let proxies = [Proxy::start(1)?, Proxy::start(2)?];
+        proxies[0].set_target(source.client);
+        proxies[1].set_target(destination.client);
+        let line = format!(
+            "--endpoints={} --command-timeout=2s {command} {} --prefix={command}",
+            proxies[0].address, proxies[1].address
+        );
+        let is_copied = async |value: &str| {
+            ensure!(reader.get(command.to_owned()).await?.is_some_and(|kv| kv.value == value), "{command} lags");
+            Ok(())
+        };
+        writer.put(command.to_owned(), "first").await?;
+        let spawn = || Running::spawn(&source, &line.split(' ').collect::<Vec<_>>(), "");
+        let running = RefCell::new(spawn()?);
+        eventually("the first copy", async || {
+            // A mirror does not retry while it starts, and a busy machine can exceed the short timeout.
+            if running.borrow_mut().child.try_wait()?.is_some() {
+                running.replace(spawn()?);
+            }
+            is_copied("first").await
+        })
+        .await?;
+        let log = running.borrow().dir.path().join("log");
+        for (side, proxy) in ["source", "destination"].into_iter().zip(&proxies) {
+            let warnings = || anyhow::Ok(fs::read_to_string(&log)?.matches(warning).count());
+            let before = warnings()?;
+            proxy.faults.cut_one_in.store(1, SeqCst);
+            writer.put(command.to_owned(), side).await?;
+            eventually("a warning", async || (warnings()? > before).then_some(()).context(side)).await?;
+            proxy.faults.heal();
+            eventually("the copy", async || is_copied(side).await).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(mirror("mirror", "Warning"), mirror("make-mirror", "; reconnecting")).map(drop)
 }

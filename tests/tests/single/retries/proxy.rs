@@ -1,0 +1,201 @@
+//! A gRPC proxy that injects one fault into a chosen request.
+
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{TxnRequest, request_op::Request as Operation};
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::{
+    net::TcpListener,
+    sync::Notify,
+    task::{JoinHandle, JoinSet},
+    time::timeout,
+};
+use tonic::{Status, body::Body, codegen::Service, transport::Channel};
+
+/// The compression flag and the length that precede a gRPC message.
+const MESSAGE_PREFIX_BYTES: usize = 5;
+/// How long a response is held back, or an abandoned `Acquire` waits. Any value must be safe.
+const DELAY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    DropRequest,
+    DropResponse,
+    DelayResponse,
+    /// The request runs concurrently with its retry.
+    Duplicate,
+    /// The request arrives between its retry and the client's next request.
+    DelayPastRetry,
+    /// The request arrives after the client has finished.
+    DelayToEnd,
+    /// The request is applied, and the caller drops its future before the response.
+    Cancel,
+    /// The caller drops its future, and the request arrives afterwards.
+    CancelAndDelay,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 8] = [
+        Self::DropRequest,
+        Self::DropResponse,
+        Self::DelayResponse,
+        Self::Duplicate,
+        Self::DelayPastRetry,
+        Self::DelayToEnd,
+        Self::Cancel,
+        Self::CancelAndDelay,
+    ];
+
+    /// For a read, each of the others is indistinguishable from one of these.
+    fn applies_to_reads(self) -> bool {
+        matches!(self, Self::DropResponse | Self::DelayResponse | Self::Cancel)
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// The number of eligible requests to forward before the fault.
+    countdown: Option<usize>,
+    /// The number of requests since the fault, if it was injected.
+    since_fault: Option<usize>,
+    delayed: Option<Request<Body>>,
+    duplicate: Option<JoinHandle<()>>,
+}
+
+pub(super) struct Proxy {
+    pub(super) endpoint: String,
+    /// Notified when the caller must drop its future.
+    pub(super) cancel: Notify,
+    fault: Fault,
+    server: Channel,
+    state: Mutex<State>,
+}
+
+impl Proxy {
+    /// Accepts connections until `tasks` is dropped.
+    pub(super) async fn start(server: String, fault: Fault, tasks: &mut JoinSet<()>) -> Arc<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (endpoint, server) =
+            (listener.local_addr().unwrap().to_string(), Channel::from_shared(server).unwrap().connect_lazy());
+        let proxy = Arc::new(Self { endpoint, cancel: Notify::new(), fault, server, state: Mutex::default() });
+        let shared = proxy.clone();
+        tasks.spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                socket.set_nodelay(true).unwrap();
+                let proxy = shared.clone();
+                let service = service_fn(move |request| {
+                    let response = proxy.clone().handle(request);
+                    async {
+                        Ok::<_, Infallible>(
+                            response.await.unwrap_or_else(|| Status::unavailable("injected fault").into_http()),
+                        )
+                    }
+                });
+                tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), service));
+            }
+        });
+        proxy
+    }
+
+    pub(super) fn arm(&self, request_index: usize) {
+        *self.state.lock().unwrap() = State { countdown: Some(request_index), ..State::default() };
+    }
+
+    pub(super) fn disarm(&self) {
+        self.state.lock().unwrap().countdown = None;
+    }
+
+    pub(super) fn has_injected(&self) -> bool {
+        self.state.lock().unwrap().since_fault.is_some()
+    }
+
+    /// Delivers the delayed or duplicated request, and waits until the server has handled it.
+    pub(super) async fn flush(&self) {
+        let (delayed, duplicate) = {
+            let mut state = self.state.lock().unwrap();
+            (state.delayed.take(), state.duplicate.take())
+        };
+        if let Some(request) = delayed {
+            deliver(self.server.clone(), request).await;
+        }
+        if let Some(task) = duplicate {
+            task.await.unwrap();
+        }
+    }
+
+    /// Returns `None` if the client gets no response from the server.
+    async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Option<Response<Body>> {
+        let (request, is_write) = buffer(request).await?;
+        let since_fault = {
+            let mut state = self.state.lock().unwrap();
+            state.since_fault = state.since_fault.map(|count| count + 1);
+            if let Some(left) = state.countdown.filter(|_| is_write || self.fault.applies_to_reads()) {
+                (state.countdown, state.since_fault) = (left.checked_sub(1), (left == 0).then_some(0));
+            }
+            state.since_fault
+        };
+        match since_fault {
+            Some(0) => return self.inject(request).await,
+            Some(2) if self.fault == Fault::DelayPastRetry => self.flush().await,
+            _ => {}
+        }
+        forward(self.server.clone(), request).await
+    }
+
+    async fn inject(&self, request: Request<Body>) -> Option<Response<Body>> {
+        let server = self.server.clone();
+        match self.fault {
+            Fault::DropRequest => {}
+            Fault::DropResponse | Fault::Cancel => drop(forward(server, request).await),
+            Fault::DelayResponse => {
+                let response = forward(server, request).await;
+                let _ = timeout(DELAY, std::future::pending::<()>()).await;
+                return response;
+            }
+            Fault::Duplicate => self.state.lock().unwrap().duplicate = Some(tokio::spawn(deliver(server, request))),
+            Fault::DelayPastRetry | Fault::DelayToEnd | Fault::CancelAndDelay => {
+                self.state.lock().unwrap().delayed = Some(request)
+            }
+        }
+        if matches!(self.fault, Fault::Cancel | Fault::CancelAndDelay) {
+            self.cancel.notify_waiters();
+        }
+        None
+    }
+}
+
+/// Reads a unary request into memory, and returns whether it is a write. Streams count as reads.
+async fn buffer(request: Request<Incoming>) -> Option<(Request<Body>, bool)> {
+    let method = request.uri().path().rsplit('/').next()?.to_owned();
+    if ["Hold", "Watch", "Observe", "Range", "Info"].contains(&&*method) {
+        return Some((request.map(Body::new), false));
+    }
+    let (head, body) = request.into_parts();
+    let body: Bytes = body.collect().await.ok()?.to_bytes();
+    let is_write = method != "Txn" || {
+        let txn = TxnRequest::decode(body.get(MESSAGE_PREFIX_BYTES..)?).ok()?;
+        txn.success.iter().chain(&txn.failure).any(|op| !matches!(op.request, Some(Operation::RequestRange(_))))
+    };
+    Some((Request::from_parts(head, Body::new(Full::new(body))), is_write))
+}
+
+async fn forward(mut server: Channel, request: Request<Body>) -> Option<Response<Body>> {
+    poll_fn(|context| server.poll_ready(context)).await.ok()?;
+    server.call(request).await.ok()
+}
+
+/// Sends an abandoned request. An `Acquire` that blocks is cancelled, as it would be when its connection closes.
+async fn deliver(server: Channel, request: Request<Body>) {
+    let limit = if request.uri().path().ends_with("/Acquire") { DELAY } else { super::LIMIT };
+    let _ = timeout(limit, forward(server, request)).await;
+}
