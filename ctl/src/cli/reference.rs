@@ -44,7 +44,7 @@ fn describe(command: &mut Command, path: &str, page: &mut String) {
     }
     let is_common = |arg: &Arg| arg.get_help_heading() == Some(super::GLOBAL) || arg.get_id() == "help";
     let args = command.get_arguments().filter(|arg| !arg.is_hide_set() && (depth == 0 || !is_common(arg)));
-    let rows: String = args.map(argument_row).collect();
+    let rows: String = args.filter(|arg| !arg.is_positional() || arg.get_help().is_some()).map(argument_row).collect();
     if !rows.is_empty() {
         *page += &format!("\n| Argument | Default | Description |\n|---|---|---|\n{rows}");
     }

@@ -1,7 +1,7 @@
 //! The custom resource reference, from the operator's CRDs.
 
 use anyhow::Result;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{check_page, inline, section};
 
@@ -66,9 +66,15 @@ fn the_custom_resource_reference_is_current() -> Result<()> {
         for version in &spec.versions {
             let (schema, mut rows) = (&serde_json::to_value(&version.schema)?["openAPIV3Schema"], Vec::new());
             add_fields(schema, "", &mut rows);
-            let about = format!("`apiVersion: {}/{}`. {}", spec.group, version.name, description(schema));
-            page +=
-                &section(&format!("## {}", spec.names.kind), &about, ["Field", "Type", "Default", "Description"], rows);
+            // The schema's own description is a placeholder from kube's derive macro.
+            let rules = description(&json!({ "x-kubernetes-validations": schema["x-kubernetes-validations"] }));
+            let about = format!("`apiVersion: {}/{}`. {rules}", spec.group, version.name);
+            page += &section(
+                &format!("## {}", spec.names.kind),
+                about.trim_end(),
+                ["Field", "Type", "Default", "Description"],
+                rows,
+            );
         }
     }
     check_page("docs/reference/custom-resources.md", &page)
