@@ -8,7 +8,7 @@ use conclave_proto::etcdserverpb as pb;
 use crate::{
     client::{Client, PATIENCE},
     pki::{Authority, Issued},
-    process::{Kind, Options, Role, Server, free_ports},
+    process::{Kind, Options, Role, Server, free_ports, metric},
     proxy::Proxy,
 };
 
@@ -285,6 +285,21 @@ impl Cluster {
             let leader = found.first().context("no member is running")?.2;
             ensure!(leader != 0 && found.iter().all(|(.., other)| *other == leader), "{found:?}");
             Ok(found.iter().find(|(_, id, _)| *id == leader).context("the leader is not running")?.0)
+        })
+        .await
+    }
+
+    /// Waits until every member has reached a feature level. A member can be ready before that.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn wait_for_feature_level(&self, level: u32) -> Result<()> {
+        eventually("agreement on the feature level", async || {
+            for member in &self.members {
+                let found = metric(member.client, "conclave_feature_level")?;
+                ensure!(found >= f64::from(level), "{} is at level {found}", member.name);
+            }
+            Ok(())
         })
         .await
     }

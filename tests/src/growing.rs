@@ -273,6 +273,14 @@ impl Growing {
         bail!("{} is still running\n{}", self.members[n].name, server.log())
     }
 
+    /// Waits until the log of member `n` contains `text`.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn wait_for_log(&self, n: usize, text: &str) -> Result<()> {
+        self.members[n].server.as_ref().context("the member is not running")?.wait_for_log(text).await
+    }
+
     /// Returns the running members' client URLs.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {

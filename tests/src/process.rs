@@ -7,7 +7,7 @@ use std::{
     collections::VecDeque,
     fs,
     io::{BufRead, BufReader, Write},
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     ops::Range,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
@@ -22,6 +22,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::TcpSocket;
 
 /// The readiness log message of both servers.
 const READY: &str = "ready to serve client requests";
@@ -29,8 +30,10 @@ const READY: &str = "ready to serve client requests";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for exit after SIGTERM, above both servers' drain timeouts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Lines of log kept for the message of a failure.
+/// Log lines shown in a failure message.
 const LOG_TAIL: usize = 60;
+/// Log lines kept for searching.
+const LOG_LINES: usize = 10_000;
 
 /// Returns a process's peak resident memory (VmHWM).
 ///
@@ -221,7 +224,22 @@ impl Server {
     #[must_use]
     pub fn log(&self) -> String {
         let tail = self.tail.lock().expect("the log reader does not panic while it holds the lock");
-        tail.iter().map(String::as_str).collect::<Vec<_>>().join("\n")
+        tail.iter().skip(tail.len().saturating_sub(LOG_TAIL)).map(String::as_str).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Waits until the log contains `text`. This searches far more lines than [`Self::log`] returns.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn wait_for_log(&self, text: &str) -> Result<()> {
+        let found = || self.tail.lock().expect("the lock is not poisoned").iter().any(|line| line.contains(text));
+        let description = format!("log line with {text:?}");
+        crate::cluster::eventually(&description, async || found().then_some(()).with_context(|| self.log())).await
+    }
+
+    /// Waits until the log of an exited process has been read. The reader closes the channel at EOF.
+    fn drain_log(&self) {
+        while self.ready.recv_timeout(STOP_TIMEOUT).is_ok() {}
     }
 
     /// Kills the process with SIGKILL.
@@ -236,12 +254,12 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the exit status if the process has exited.
+    /// Returns the exit status if the process has exited. Its log is then complete.
     ///
     /// # Errors
     /// Fails if the status cannot be read.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?)
+        Ok(self.child.try_wait()?.inspect(|_| self.drain_log()))
     }
 
     /// Waits for the process to exit and returns its log tail.
@@ -250,8 +268,7 @@ impl Server {
     /// Fails on timeout.
     pub fn last_words(&mut self) -> Result<String> {
         wait_for_end(&mut self.child, STOP_TIMEOUT).with_context(|| self.log())?;
-        // The log reader closes this channel at EOF.
-        self.ready.iter().for_each(drop);
+        self.drain_log();
         Ok(self.log())
     }
 
@@ -264,14 +281,14 @@ impl Server {
         Ok(())
     }
 
-    /// Sends SIGTERM and waits for exit.
+    /// Sends SIGTERM and waits for the exit and the end of the log.
     ///
     /// # Errors
     /// Fails on timeout.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::TERM)?;
-        wait_for_end(&mut self.child, STOP_TIMEOUT)
+        wait_for_end(&mut self.child, STOP_TIMEOUT).inspect(|_| self.drain_log())
     }
 }
 
@@ -385,11 +402,15 @@ const PORTS: Range<u16> = 10_000..32_000;
 pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
     static NEXT: OnceLock<AtomicU32> = OnceLock::new();
     let next = NEXT.get_or_init(|| AtomicU32::new(rand::random()));
-    let free = || {
+    let free = || -> Result<SocketAddr> {
         for _ in PORTS {
             let port = PORTS.start + (next.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32) as u16;
             let address = SocketAddr::from(([127, 0, 0, 1], port));
-            if TcpListener::bind(address).is_ok() {
+            // Do not listen: a child of another thread can hold a copy of the socket until its exec, and a listening
+            // copy would block the server's bind.
+            let probe = TcpSocket::new_v4()?;
+            probe.set_reuseaddr(true)?;
+            if probe.bind(address).is_ok() {
                 return Ok(address);
             }
         }
@@ -413,11 +434,11 @@ fn watch_log(
                 // Keep draining even if the file cannot be written.
                 let _ = writeln!(file, "{line}");
             }
+            let mut tail = tail.lock().expect("readers of the tail do not panic while they hold it");
             if line.contains(READY) {
                 let _ = ready.send(());
             }
-            let mut tail = tail.lock().expect("readers of the tail do not panic while they hold it");
-            if tail.len() == LOG_TAIL {
+            if tail.len() == LOG_LINES {
                 tail.pop_front();
             }
             tail.push_back(line);

@@ -20,6 +20,7 @@ async fn tampered(flags: &[&str]) -> Result<Growing> {
     let mut server = cluster.members[1].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || server.stop()).await??;
     tamper(&cluster.members[1].data_dir, b"k")?;
+    cluster.leader().await?;
     Ok(cluster)
 }
 
@@ -44,6 +45,8 @@ async fn the_hash_check_makes_an_outvoted_member_repair_itself() -> Result<()> {
     cluster.spawn(1)?;
     let (_, log) = cluster.ended(1).await?;
     ensure!(log.contains("data-damaged"), "{log}");
+    // A linearizable read waits until this member has applied the clearing of the alarm.
+    cluster.table(0).await?;
     cluster.ctl(0, &["put", "no", "alarm"])?;
     cluster.start(1)?;
     ensure!(cluster.ctl(1, &["get", "k"])?.contains("right"));
@@ -80,10 +83,7 @@ async fn a_false_alarm_discards_nothing_and_is_cleared_with_its_member() -> Resu
     let cluster = Growing::found(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
     cluster.ctl(0, &["put", "k", "right"])?;
     let id = raise_corrupt(&cluster, "m3").await?;
-    eventually("comparison", async || {
-        cluster.logs().contains("keys match the majority").then_some(()).context("not yet")
-    })
-    .await?;
+    cluster.wait_for_log(2, "keys match the majority").await?;
     ensure!(cluster.ctl(2, &["get", "k"])?.contains("right"));
     for command in [
         &["user", "add", "root:pw"][..],

@@ -18,6 +18,13 @@ done
 for m in m1 m2 m3; do grep -q 'ready to serve client requests' <(tail --pid=$$ -n +1 -f $m/log); done
 "#;
 
+/// Commands that a script reaches sooner than a reader would, and what to wait for before each.
+const WAITS: [(&str, &str); 2] = [
+    ("conclavectl member list", "while conclavectl member list | grep unstarted >&2; do sleep 0.1; done"),
+    // A linearizable read on each member ensures that all have enabled authentication.
+    ("conclavectl role add", "conclavectl endpoint health --command-timeout=30s >&2"),
+];
+
 #[derive(Default)]
 struct Transcript {
     script: String,
@@ -94,5 +101,9 @@ fn three_machine_guide_builds_a_tls_cluster() -> Result<()> {
     transcript.add_blocks(configure)?;
     transcript.script += START_MEMBERS;
     transcript.add_blocks(operate)?;
+    for (command, wait) in WAITS {
+        let start = transcript.script.find(command).with_context(|| format!("the guide no longer runs {command}"))?;
+        transcript.script.insert_str(start, &format!("{wait}\n"));
+    }
     transcript.check()
 }

@@ -131,12 +131,14 @@ async fn leases_outlive_leaders() -> Result<()> {
         let put = pb::PutRequest { lease: id, ..put(&format!("leased-{id}")) };
         at.kv.put(put).await?;
     }
+    let renewed_at = Instant::now();
     let renewed = at.keep_alive(7).await?;
     assert_eq!((renewed.id, renewed.ttl), (7, TTL));
     assert_eq!(at.keep_alive(9).await?.ttl, 0, "there is no such lease");
     let asked = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
     let left = at.lease.lease_time_to_live(asked).await?.into_inner();
-    assert!((TTL - 1..=TTL).contains(&left.ttl) && left.granted_ttl == TTL, "{left:?}");
+    let min_ttl = TTL - 1 - i64::try_from(renewed_at.elapsed().as_secs())?;
+    assert!((min_ttl..=TTL).contains(&left.ttl) && left.granted_ttl == TTL, "{left:?}");
     assert_eq!(left.keys, ["leased-7"]);
     cluster.kill(leader)?;
     let began = Instant::now();

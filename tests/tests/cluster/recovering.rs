@@ -163,6 +163,7 @@ async fn lost_data_is_recovered_from_peers() -> Result<()> {
     let mut cluster = three(folder.path(), 40)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
+    cluster.caught_up().await?;
     let logs = [Damage::Flipped, Damage::Erased, Damage::Truncated, Damage::Removed];
     let damages = logs.into_iter().chain([Damage::StateGone, Damage::StateBroken]);
     for (round, what) in damages.enumerate() {
@@ -226,6 +227,7 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     let mut cluster = three(folder.path(), 41)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
+    cluster.caught_up().await?;
     let leader = cluster.leader().await?;
     let (victim, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(victim)?;
@@ -282,6 +284,7 @@ async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
     let mut cluster = three(folder.path(), 42)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
+    cluster.caught_up().await?;
     (0..3).try_for_each(|n| cluster.kill(n))?;
     let acknowledged = writers.stop()?;
     let saved = log_files(&cluster.members[1].data_dir)?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_tests::{
     client::Client,
-    cluster::{Cluster, eventually},
+    cluster::Cluster,
     process::{Kind, metric},
 };
 
@@ -29,11 +29,7 @@ async fn requests_at_one_members_limits_replay_on_all() -> Result<()> {
         member.flags = flags.split(' ').chain(["--election-timeout=4000"]).map(str::to_owned).collect();
     }
     cluster.start_members(&[0, 1, 2])?;
-    eventually("feature level 2", async || {
-        ensure!(metric(cluster.members[0].client, "conclave_feature_level")? >= 2.0);
-        Ok(())
-    })
-    .await?;
+    cluster.wait_for_feature_level(2).await?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     client.kv.txn(nested(48)).await?;
     let refused = client.kv.txn(nested(49)).await.err().context("too deep for an entry")?;
@@ -59,6 +55,7 @@ async fn requests_at_one_members_limits_replay_on_all() -> Result<()> {
 #[tokio::test]
 async fn a_lease_grant_retried_through_any_member_returns_the_first_lease() -> Result<()> {
     let cluster = Cluster::start(Kind::Conclave, 3, 1)?;
+    cluster.wait_for_feature_level(2).await?;
     let mut ids = Vec::new();
     for (member, key) in [(0, "one"), (1, "one"), (2, "one"), (0, "two")] {
         let mut request = tonic::Request::new(pb::LeaseGrantRequest { id: 0, ttl: 60 });

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
-    client::Client,
+    client::{Client, in_time},
     cluster::{Cluster, agree, eventually},
     growing::Growing,
     process::Kind,
@@ -24,8 +24,11 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
     cluster.ctl(0, &["put", "k", "v"])?;
     let n = cluster.leader().await?;
     // The leader appends an entry that cannot commit. After the restart it cannot tell whether it had applied it.
+    // Connect first, because the write must arrive before the leader steps down.
+    let mut writer = cluster.client(n).await?;
     cluster.kill(1 - n)?;
-    cluster.refused(n, &["--command-timeout=1s", "put", "uncommitted", "v"])?;
+    let put = writer.kv.put(pb::PutRequest { key: "uncommitted".into(), ..Default::default() });
+    ensure!(in_time("error from the leader", put).await?.is_err());
     cluster.kill(n)?;
     cluster.spawn(n)?;
     let status = eventually("status", async || {
@@ -94,11 +97,7 @@ async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
     cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
     cluster.start(0)?;
     cluster.spawn(1)?;
-    let log = cluster.members[1].options.log.as_ref().context("no log file")?;
-    eventually("error from the old member", async || {
-        std::fs::read_to_string(log)?.contains("two histories").then_some(()).context("not yet")
-    })
-    .await
+    cluster.wait_for_log(1, "two histories").await
 }
 
 #[tokio::test]

@@ -41,9 +41,11 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     let dirs: Vec<_> = cluster.members.iter().map(|member| member.data_dir.clone()).collect();
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 1, ttl: 3_600 }).await?;
+    cluster.caught_up().await?;
     skip(&dirs[0], "--index=1 --term=1", Some("in use"))?;
     for member in &mut cluster.members {
-        member.server.take().context("the member is not running")?.stop()?;
+        let mut server = member.server.take().context("the member is not running")?;
+        tokio::task::spawn_blocking(move || server.stop()).await??;
         plant_defect(&member.data_dir)?;
     }
 

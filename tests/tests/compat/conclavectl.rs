@@ -57,8 +57,12 @@ async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
     let ours = Bare::new(cluster.members[through].client).by(conclavectl()?);
     let ids = [cluster.has_started(leader, old).await?, cluster.has_started(leader, through).await?];
     let [old_id, through_id] = ids.map(|id| format!("{id:x}"));
-    let may = ours.run(&["cluster", "can-stop", &old_id], "")?;
-    ensure!(may.success && may.out.contains("may be stopped: 2 voters would be healthy, 2 are needed"), "{may:?}");
+    eventually("three healthy voters", async || {
+        let may = ours.run(&["cluster", "can-stop", &old_id], "")?;
+        ensure!(may.success && may.out.contains("may be stopped: 2 voters would be healthy, 2 are needed"), "{may:?}");
+        Ok(())
+    })
+    .await?;
 
     cluster.kill(old)?;
     eventually("unreachable member", async || {

@@ -37,10 +37,15 @@ async fn crash_at(n: usize) -> Result<usize> {
     let under = [&killat, "-n", &n.to_string(), "-under", &data, "-count", &count.display().to_string(), "--"];
     cluster.members[victim].under = under.map(str::to_owned).into();
     (0..3).try_for_each(|n| cluster.spawn(n))?;
+    if n == 0 {
+        // The other two can form the cluster and finish the writes before the traced member has started.
+        cluster.leader().await?;
+    }
 
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     if n == 0 {
         writers.more(WRITES).await?;
+        cluster.caught_up().await?;
         cluster.members[victim].server.as_mut().context("the member is not running")?.stop()?;
     } else {
         // The writers continue until the member is dead.

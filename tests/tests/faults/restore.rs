@@ -212,12 +212,7 @@ async fn three_members_are_restored_from_a_backup() -> Result<()> {
 }
 
 async fn says(cluster: &Cluster, n: usize, text: &str) -> Result<()> {
-    eventually("expected log message", async || {
-        let log = cluster.members[n].server.as_ref().context("the member is not running")?.log();
-        ensure!(log.contains(text), "{log}");
-        Ok(())
-    })
-    .await
+    cluster.members[n].server.as_ref().context("the member is not running")?.wait_for_log(text).await
 }
 
 async fn ends_with(cluster: &mut Cluster, n: usize, code: i32) -> Result<()> {

@@ -113,7 +113,8 @@ fn a_foreign_data_directory_is_left_untouched() -> Result<()> {
 fn an_unreadable_data_directory_is_reported() -> Result<()> {
     let folder = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
     let binary = folder.path().join("conclave");
-    fs::copy(Kind::Conclave.program()?, &binary)?;
+    // Copy in another process. A child of another test could inherit the open file, and exec would fail with ETXTBSY.
+    ensure!(Command::new("install").arg(Kind::Conclave.program()?).arg(&binary).status()?.success());
     let data = folder.path().join("data");
     fs::create_dir(&data)?;
     fs::set_permissions(&data, fs::Permissions::from_mode(0o000))?;

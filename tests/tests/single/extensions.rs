@@ -145,6 +145,7 @@ async fn instance(is_well: watch::Receiver<bool>) -> Result<String> {
 async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     let allowed = vec!["--health-checks-targets=127.0.0.0/8".to_owned()];
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, allowed)?;
+    cluster.wait_for_feature_level(2).await?;
     let client = Reach::new(cluster.urls()).connect().await?;
     let (well, seen) = watch::channel(true);
     let address = instance(seen).await?;

@@ -6,7 +6,6 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, PATIENCE},
-    cluster::eventually,
     http2::{self, Connection},
     process::{Kind, Options, Server, peak_memory_mb},
 };
@@ -182,8 +181,7 @@ async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys
             connection.until(http2::HEADERS)?;
         }
     }
-    let closed = async || server.log().contains("closing a stalled client").then_some(()).context("none is closed");
-    eventually("a closed connection", closed).await?;
+    server.wait_for_log("closing a stalled client").await?;
     use_member(client.clone()).await
 }
 

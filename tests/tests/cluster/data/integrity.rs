@@ -27,10 +27,7 @@ async fn filled(size: usize, flags: &[&str]) -> Result<Growing> {
 /// Stops a member with its state in tables that no compaction will read.
 async fn stop(cluster: &mut Growing, n: usize) -> Result<()> {
     cluster.client(n).await?.maintenance.defragment(pb::DefragmentRequest {}).await?;
-    eventually("compaction", async || {
-        cluster.logs().contains("compacted the whole store").then_some(()).context("not yet")
-    })
-    .await?;
+    cluster.wait_for_log(n, "compacted the whole store").await?;
     let mut server = cluster.members[n].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || server.stop()).await?.map(drop)
 }
@@ -103,7 +100,7 @@ async fn a_sole_member_reports_corruption_and_keeps_its_data() -> Result<()> {
     ensure!(cluster.client(0).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
     cluster.ended(0).await?;
     cluster.start(0)?;
-    ensure!(cluster.logs().contains("cannot form a quorum to repair it"), "{}", cluster.logs());
+    cluster.wait_for_log(0, "cannot form a quorum to repair it").await?;
     put(&cluster.client(0).await?, "z", "still", 0).await.map(drop)
 }
 

@@ -174,7 +174,8 @@ async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<
     let running =
         run(folder, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", folder.display()))?;
     running.lines.recv_timeout(PATIENCE)?;
-    let oldest = files(folder, "place/increments")?.remove(0);
+    let first = async || files(folder, "place/increments")?.into_iter().next().context("the directory is empty");
+    let oldest = eventually("first increment", first).await?;
     eventually("deletion of the first increment", async || {
         write(&client, 5).await?;
         ensure!(!oldest.exists());

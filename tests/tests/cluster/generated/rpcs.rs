@@ -109,6 +109,7 @@ async fn run_seeds(seeds: std::ops::Range<u64>) -> Result<()> {
         member.flags = flags.split(' ').chain(["--bcrypt-cost=4"]).map(str::to_owned).collect();
     }
     cluster.start_members(&[0, 1, 2])?;
+    cluster.wait_for_feature_level(2).await?;
     for seed in seeds {
         send_round(&mut cluster, seed).await.with_context(|| format!("seed {seed}\n{}", cluster.logs()))?;
     }
