@@ -60,7 +60,7 @@ struct Pair {
 
 impl Pair {
     async fn start(kind: Kind) -> Result<Self> {
-        let options = Options::default();
+        let options = Options { flags: vec!["--bcrypt-cost=4".to_owned()], ..Options::default() };
         let servers = [Server::start(kind, &options)?, Server::start(kind, &options)?];
         let theirs = Ctl::new(&servers[0]).await?;
         let ours = Ctl::with(&servers[1], Bare::new(servers[1].client).by(conclavectl()?)).await?;
@@ -143,10 +143,14 @@ fn without_words_of_digits(text: &str) -> String {
 /// If a server or a tool cannot be started.
 pub async fn compare() -> Result<Vec<Row>> {
     let mut rows: Vec<Row> = CASES.iter().map(|case| Row { case, outcomes: Vec::new() }).collect();
+    let mut runs = Vec::new();
     for kind in [Kind::Etcd, Kind::Conclave] {
         let mut pair = Pair::start(kind).await?;
-        for row in &mut rows {
-            let outcome = pair.run(row.case)?;
+        let run = move || CASES.iter().map(|case| pair.run(case)).collect::<Result<Vec<_>>>();
+        runs.push((kind, tokio::task::spawn_blocking(run)));
+    }
+    for (kind, run) in runs {
+        for (row, outcome) in rows.iter_mut().zip(run.await??) {
             row.outcomes.push((kind, outcome));
         }
     }

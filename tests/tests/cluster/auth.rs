@@ -187,15 +187,16 @@ async fn jwt_tokens_are_interchangeable_with_etcd() -> Result<()> {
         let options = Options { flags: vec![jwt, "--bcrypt-cost=4".into()], ..Options::default() };
         let mut tokens = Vec::new();
         let mut clients = Vec::new();
-        let servers = [Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?];
-        for server in &servers {
+        let mut servers = [Server::spawn(Kind::Conclave, &options)?, Server::spawn(Kind::Etcd, &options)?];
+        for server in &mut servers {
+            server.wait_until_ready()?;
             users(&Bare::new(server.client))?;
             let mut client = Client::connect(&server.url()).await?;
             tokens.push(token(&mut client, "alice", "wonder").await?);
             clients.push(client);
         }
         for client in &mut clients {
-            for (token, signer) in tokens.iter().zip(["etcd", "conclave"]) {
+            for (token, signer) in tokens.iter().zip(["conclave", "etcd"]) {
                 get(client, "a", token).await.with_context(|| format!("{method} token signed by {signer}"))?;
                 let refusal = get(client, "b", token).await.expect_err("alice has no access to this key");
                 ensure!(refusal.message() == "etcdserver: permission denied", "{method}: {refusal:?}");

@@ -55,6 +55,7 @@ fn members_discover_each_other_over_tls() -> Result<()> {
                 format!("--initial-advertise-peer-urls=http://{peer}"),
                 format!("--discovery-token={number}"),
                 format!("--discovery-endpoints={scheme}{secure}"),
+                "--bootstrap-delay=0s".to_owned(),
                 (*trust).to_owned(),
             ];
             args.extend(pair.clone());

@@ -1,15 +1,10 @@
 //! Runs the differential test against etcd, and validates the harness.
 
-use std::sync::Mutex;
-
 use anyhow::{Result, bail, ensure};
 use conclave_tests::{
     differential::{Config, FLAGS, FLAGS_FOR_USERS, Mutation, run, run_users},
     process::{Kind, Options, Server},
 };
-
-/// Each test keeps two servers busy, and running them serially gives clearer failures.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn start(kind: Kind) -> Result<Server> {
     Server::start(kind, &Options { flags: FLAGS.map(String::from).into(), ..Options::default() })
@@ -23,7 +18,6 @@ fn seed() -> u64 {
 /// Conclave must return the same responses as etcd.
 #[tokio::test]
 async fn conclave_equals_etcd() -> Result<()> {
-    let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Conclave)?);
     // Seed 1 is known to cover every case.
     let complete = seed() == 1;
@@ -34,7 +28,6 @@ async fn conclave_equals_etcd() -> Result<()> {
 /// Compares permission checks and error texts, with authentication on and off.
 #[tokio::test]
 async fn permissions_match_etcd() -> Result<()> {
-    let _alone = ONE_AT_A_TIME.lock();
     let options = Options { flags: FLAGS_FOR_USERS.map(String::from).into(), ..Options::default() };
     let (a, b) = (Server::start(Kind::Etcd, &options)?, Server::start(Kind::Conclave, &options)?);
     let counts = run_users(&[a.url(), b.url()], seed(), 8_000).await?;
@@ -62,7 +55,6 @@ async fn permissions_match_etcd() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: compares etcd with itself to validate the harness"]
 async fn etcd_equals_etcd() -> Result<()> {
-    let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Etcd)?);
     run(&Config { urls: [a.url(), b.url()], seed: seed(), ops: 10_000, mutation: None, complete: false }).await?;
     Ok(())
@@ -72,7 +64,6 @@ async fn etcd_equals_etcd() -> Result<()> {
 #[tokio::test]
 #[ignore = "long: injects differences to validate the harness"]
 async fn every_planted_mutation_is_found() -> Result<()> {
-    let _alone = ONE_AT_A_TIME.lock();
     let (a, b) = (start(Kind::Etcd)?, start(Kind::Etcd)?);
     for (n, mutation) in (0..).zip(Mutation::ALL) {
         // Mutations change replies, not servers, so one pair serves them all.
