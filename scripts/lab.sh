@@ -11,8 +11,8 @@ skip() {
   if [ -n "${CONCLAVE_SKIPS:-}" ]; then echo "skipped: no $1" >>"$CONCLAVE_SKIPS"; fi
   exit 0
 }
-[ "$(id -u)" = 0 ] || skip "root: the operator is not tried on a real Kubernetes"
-unshare --net --mount --pid --fork true 2>/dev/null || skip "namespaces: the operator is not tried on a real Kubernetes"
+[ "$(id -u)" = 0 ] || skip "root: the operator is not tested on Kubernetes"
+unshare --net --mount --pid --fork true 2>/dev/null || skip "namespaces: the operator is not tested on Kubernetes"
 
 . scripts/env.sh
 scripts/setup.sh lab

@@ -76,17 +76,17 @@ for line in [
         sys.exit(f"packages: scripts/image.sh says {line}, and Dockerfile does not")
 P
 
-[ "$(id -u)" = 0 ] || skip "root: packages are not installed"
-unshare --net --mount --pid --cgroup --uts --ipc --fork true 2>/dev/null || skip "namespaces: packages are not installed"
+[ "$(id -u)" = 0 ] || skip "root: package installation is not tested"
+unshare --net --mount --pid --cgroup --uts --ipc --fork true 2>/dev/null || skip "namespaces: package installation is not tested"
 
 tar -C "$work/image/files" -xpf "$work/image/layer.tar"
 unshare --net --mount --pid --fork --kill-child tests/packages/image.sh "$work/image/files" >"$work/log" 2>&1 ||
   fail "the image: $(cat "$work/log")"
 
-[ -x /lib/systemd/systemd ] || skip "systemd: packages are not installed"
+[ -x /lib/systemd/systemd ] || skip "systemd: package installation is not tested"
 # A systemd takes the control group that it is in for the root of all.
-hierarchy=$(findmnt --noheadings --first-only --output TARGET --types cgroup2) || skip "control groups: packages are not installed"
-mkdir "$hierarchy/conclave-packages-$$" 2>/dev/null || skip "control groups: packages are not installed"
+hierarchy=$(findmnt --noheadings --first-only --output TARGET --types cgroup2) || skip "control groups: package installation is not tested"
+mkdir "$hierarchy/conclave-packages-$$" 2>/dev/null || skip "control groups: package installation is not tested"
 group=$hierarchy/conclave-packages-$$
 (
   echo "$BASHPID" >"$group/cgroup.procs"

@@ -36,7 +36,7 @@ impl Names {
         let mut allowed = Command::new("unshare");
         allowed.args(["--mount", "true"]);
         if !run_to_end(allowed).is_ok_and(|ended| ended.status.success()) {
-            skip("no mount namespaces: members in DNS are not looked for");
+            skip("no mount namespaces: DNS discovery is not tested");
             return Ok(None);
         }
         // Concurrent tests each get their own address.

@@ -44,7 +44,7 @@ impl Store {
     /// Fails if the store does not start.
     pub fn start(cloud: Cloud) -> Result<Option<Self>> {
         if cloud == Cloud::Azure && Command::new("npm").arg("--version").output().is_err() {
-            skip("no npm: backups to Azure are not tried");
+            skip("no npm: backups to Azure are not tested");
             return Ok(None);
         }
         let folder = tempfile::Builder::new().prefix("conclave-store-").tempdir()?;

@@ -63,7 +63,7 @@ fn main() -> Result<()> {
     let Some(folder) = inside() else {
         if let Err(why) = possible() {
             eprintln!("{why:#}");
-            skip("no loop devices: power loss on real file systems is not tried");
+            skip("no loop devices: power loss on real file systems is not tested");
             return Ok(());
         }
         // Build before entering the mount namespace.
@@ -108,7 +108,7 @@ fn main() -> Result<()> {
 fn kill_guests(args: &Args, seed: u64) -> Result<()> {
     if let Err(why) = guest::possible() {
         eprintln!("{why:#}");
-        skip("no user-mode Linux: no kernel is killed");
+        skip("no user-mode Linux: kernel crashes are not tested");
         return Ok(());
     }
     let Report { all, flooded, lost, .. } = guest::campaign(args.cuts, seed)?;
@@ -129,7 +129,7 @@ async fn play(scenario: &str, folder: &Path, seed: u64) -> Result<()> {
             acknowledged
         }
         "failing-one" | "failing-all" if !has_xfs() => {
-            skip("no xfs_io: disks that take nothing more are not tried");
+            skip("no xfs_io: disks that reject writes are not tested");
             return Ok(());
         }
         "failing-one" => full::failing(folder, seed, &[1]).await?,

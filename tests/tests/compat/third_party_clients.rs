@@ -34,7 +34,7 @@ fn foreign(client: &str) -> Result<Option<PathBuf>> {
     match output.status.code() {
         Some(0) => Ok(Some(said.into())),
         Some(69) => {
-            skip(&format!("no {said}: the client {client} is not tried"));
+            skip(&format!("no {said}: the client {client} is not tested"));
             Ok(None)
         }
         _ => bail!("scripts/foreign.sh {client}: {}", String::from_utf8_lossy(&output.stderr)),

@@ -143,7 +143,9 @@ async fn divergence_raises_an_alarm_without_a_majority_or_self_repair() -> Resul
 
 fn slow_disk(cluster: &Growing, n: usize, delay: Duration) -> Option<SlowDisk> {
     let server = cluster.members[n].server.as_ref().expect("the member is not running");
-    SlowDisk::of(server, delay).inspect_err(|why| skip(&format!("no strace that may attach ({why:#})"))).ok()
+    SlowDisk::of(server, delay)
+        .inspect_err(|why| skip(&format!("no usable strace: slow disks are not tested ({why:#})")))
+        .ok()
 }
 
 /// `make availability` measures the delay and the impact on clients.

@@ -69,7 +69,7 @@ fn main() -> Result<()> {
             }
             Err(why) => {
                 eprintln!("{why:#}");
-                skip("no network namespaces: a proxy stands before each member instead");
+                skip("no network namespaces: network faults are injected by proxies instead");
             }
         }
     }
@@ -87,9 +87,11 @@ fn means(kind: Kind, network: &Network) -> Means {
     };
     Means {
         namespaces,
-        shaping: namespaces && has(network.can_shape(), "no NFQUEUE or TEE: packets are not held back or doubled"),
+        shaping: namespaces && has(network.can_shape(), "no NFQUEUE or TEE: packets are not delayed or duplicated"),
         // etcd panics on disk errors, and Go does not get the time through libc.
-        disks: namespaces && is_ours && has(disks::possible().is_ok(), "no FUSE or ptrace: disks stay well in chaos"),
+        disks: namespaces
+            && is_ours
+            && has(disks::possible().is_ok(), "no FUSE or ptrace: chaos runs without disk faults"),
         clocks: namespaces && is_ours && has(clocks::library().is_ok(), "no libfaketime: clocks do not step"),
         joint: is_ours,
     }
