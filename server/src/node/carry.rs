@@ -15,7 +15,7 @@ use super::{
     archives::{ArchiveDoor, Outgoing},
     pipe::Taking,
     queue::Queue,
-    thread::{spawn, spawn_behind, stop_process},
+    thread::{spawn, stop_process},
     transport::Transport,
 };
 
@@ -35,7 +35,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
         while queue.take(&mut all, None) == super::queue::Taken::Some {
             for outgoing in all.drain(..) {
                 let (door, transport) = (Weak::clone(&out_door), out.clone());
-                let carried = spawn_behind("archive-out", move || {
+                let carried = spawn("archive-out", move || {
                     if let Some(door) = door.upgrade() {
                         carry_out(&door, outgoing, &transport);
                     }
@@ -53,7 +53,7 @@ pub(super) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, tr
             let Some(door) = door.upgrade() else { continue };
             // Drop excess connections; the sender retries.
             let Some(job) = with_slot(&slots, move || carry_in(&door, pipe)) else { continue };
-            if let Err(error) = spawn_behind("archive-in", job) {
+            if let Err(error) = spawn("archive-in", job) {
                 tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
             }
         }

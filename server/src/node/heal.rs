@@ -51,7 +51,7 @@ use super::{
     refusal::StartError,
     staging::{Staging, StagingFailed},
     start::{self, Found, NodeConfig, Prepared},
-    thread::{lock, spawn_behind, stop_process},
+    thread::{lock, spawn, stop_process},
     transport::Transport,
     volume::{Area, Volume},
 };
@@ -412,7 +412,7 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         }
         self.incoming.fetch_add(1, Relaxed);
         let (handle_frame, incoming) = (self.frame_handler(), Arc::clone(&self.incoming));
-        let carried = spawn_behind("archive-in", move || {
+        let carried = spawn("archive-in", move || {
             if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
                 stop_process(failed);
             }
