@@ -20,7 +20,7 @@ use crate::{
 const PATIENCE: Duration = Duration::from_millis(1_200);
 /// Delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long to wait for the server to confirm a close. The session expires otherwise.
+/// How long to wait for the server to confirm a close, before revoking the lease in the background.
 const FAREWELL: Duration = Duration::from_secs(2);
 
 /// State of the keep-alive task.
@@ -189,12 +189,19 @@ impl Keeper {
 
     async fn close(&self, mut stream: Stream) {
         if stream.close() {
-            let farewell = async {
-                while let Ok(Some(answer)) = stream.answer().await
-                    && !answer.ended
-                {}
+            let confirmed = async {
+                while let Ok(Some(response)) = stream.answer().await {
+                    if response.ended {
+                        return true;
+                    }
+                }
+                false
             };
-            let _ = timeout(FAREWELL, farewell).await;
+            if timeout(FAREWELL, confirmed).await != Ok(true) {
+                // The request may be lost, and the keys would then remain for the whole grace period.
+                let (client, lease) = (self.client.clone(), self.session);
+                tokio::spawn(async move { client.revoke_lease(lease).await });
+            }
         } else if let Err(error) = self.client.revoke_lease(self.session).await {
             tracing::debug!(session = self.session, %error, "cannot close the session; it will expire");
         }
