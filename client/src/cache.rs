@@ -267,6 +267,8 @@ impl Shared {
     async fn next(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
         let mut wanted = self.wanted.subscribe();
         loop {
+            // Outside the `select!`, which would cancel every attempt whose round trip is longer than its timer.
+            watcher.connect().await?;
             let is_behind = *wanted.borrow_and_update() > locked(&self.copy).revision;
             if is_behind {
                 watcher.request_progress();

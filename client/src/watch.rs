@@ -140,14 +140,8 @@ impl Watcher {
     /// Also the errors of any other call.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
-            let Some(stream) = &mut self.stream else {
-                self.open().await?;
-                continue;
-            };
-            if let Some(observed) = self.observed.as_ref().filter(|_| !stream.is_checked) {
-                observed.check(self.client.range(observed.probe(&self.keys)).await)?;
-            }
-            stream.is_checked = true;
+            self.connect().await?;
+            let Some(stream) = &mut self.stream else { continue };
             let mut answer = match stream.answers.message().await {
                 Ok(Some(answer)) => answer,
                 ended => {
@@ -209,6 +203,20 @@ impl Watcher {
                 ),
             }
         }
+    }
+
+    /// Opens the stream and checks its history, unless that is done. A cancelled call repeats its current request.
+    pub(crate) async fn connect(&mut self) -> Result<(), Error> {
+        if self.stream.is_none() {
+            self.open().await?;
+        }
+        if let Some(stream) = self.stream.as_mut().filter(|stream| !stream.is_checked) {
+            if let Some(observed) = &self.observed {
+                observed.check(self.client.range(observed.probe(&self.keys)).await)?;
+            }
+            stream.is_checked = true;
+        }
+        Ok(())
     }
 
     async fn open(&mut self) -> Result<(), Error> {

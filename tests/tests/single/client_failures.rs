@@ -189,3 +189,17 @@ async fn many_services_are_followed() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test]
+async fn a_cache_catches_up_over_a_slow_network() -> Result<()> {
+    let (server, proxy) = (Server::start(Kind::Conclave, &Options::default())?, Proxy::start(1)?);
+    proxy.set_target(server.client);
+    let connect = |url: String| conclave_client::Options::new([url]).deadline(Duration::from_secs(60)).connect();
+    let (slow, direct) = (connect(proxy.address.to_string()).await?, connect(server.url()).await?);
+    let cache = conclave_client::Cache::fill(&slow, Keys::one("k"), Default::default()).await?;
+    // The cache has not opened its watch yet, and a round trip now exceeds the interval of its progress requests.
+    proxy.faults.delay_ms.store(300, SeqCst);
+    cache.wait_for_revision(direct.put("k", "v").await?).await?;
+    ensure!(cache.get(b"k").is_some());
+    Ok(())
+}

@@ -80,7 +80,8 @@ fn exists(pid: Pid) -> bool {
 }
 
 async fn start() -> Result<(Server, Client, Bare)> {
-    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let server =
+        Server::start(Kind::Conclave, &Options { flags: vec!["--bcrypt-cost=4".to_owned()], ..Options::default() })?;
     let client = conclave_client::Options::new([server.url()]).connect().await?;
     let ctl = Bare::new(server.client).by(conclavectl()?);
     Ok((server, client, ctl))

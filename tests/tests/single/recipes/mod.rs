@@ -37,7 +37,8 @@ struct Store {
 
 impl Store {
     async fn begin(kind: Kind) -> Self {
-        let server = Server::start(kind, &conclave_tests::process::Options::default()).unwrap();
+        let flags = vec!["--bcrypt-cost=4".to_owned()];
+        let server = Server::start(kind, &conclave_tests::process::Options { flags, ..Default::default() }).unwrap();
         let endpoint = server.url();
         let link = Link::to(&endpoint).await;
         let client = Options::new([link.endpoint.clone()]).connect().await.unwrap();
