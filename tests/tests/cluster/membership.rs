@@ -198,10 +198,16 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
 /// Every write needs the second of two voters, so it must not be promoted while it installs a snapshot.
 #[tokio::test]
 async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<()> {
-    let short = ["--snapshot-count=20", "--snapshot-catchup-entries=5", "--log-segment-bytes=4194304"];
+    // The rate makes the install last three seconds, during which promotion is attempted.
+    let short = [
+        "--snapshot-count=20",
+        "--snapshot-catchup-entries=5",
+        "--log-segment-bytes=4194304",
+        "--recovery-bytes-per-second=4194304",
+    ];
     let mut cluster = Growing::begin(Kind::Conclave, &short)?;
     let mut client = cluster.client(0).await?;
-    for key in 0..512 {
+    for key in 0..96 {
         let (key, value) = (format!("k{key}").into(), vec![7; 128 << 10].into());
         client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
     }
